@@ -31,8 +31,12 @@ fn keys(node: &ServedNode) -> Vec<String> {
 
 /// The keys in the partial backup that `broky backup FILE` has written.
 fn keys_in_partial(file: &Path) -> Vec<String> {
+    keys_in_backup(&file.with_extension("partial"))
+}
+
+fn keys_in_backup(file: &Path) -> Vec<String> {
     let target = ServedNode::start_from(&small_node("z"));
-    target.run(&["restore", file.with_extension("partial").to_str().unwrap()]).wait().with_code(0);
+    target.run(&["restore", file.to_str().unwrap()]).wait().with_code(0);
     keys(&target)
 }
 
@@ -95,6 +99,39 @@ fn survivor_continues_on_other_machines_only_after_the_operators_word() {
 }
 
 #[test]
+fn word_alone_lets_a_lone_survivor_take_pushes() {
+    let mut cluster = Cluster::start(&["a", "b", "c"]);
+    set(&cluster.nodes[0], "before");
+    cluster.nodes[1..].iter().for_each(|node| node.process.signal(Signal::STOP));
+    cluster.nodes.truncate(1);
+    until_gone(cluster.admin(0), &["b", "c"]);
+    set(&cluster.nodes[0], "alone");
+    until_nodes(cluster.admin(0), &[("a", "alive")]);
+    // Scripts for earlier releases still forget the node.
+    cluster.nodes[0].operate(&["forget", "b"]).with_code(0);
+    let [_, c] = ["b", "c"].map(|name| cluster.join(name));
+    cluster.until_ready();
+    assert_eq!(keys(&cluster.nodes[c]), ["alone", "before"]);
+}
+
+#[test]
+fn paused_node_leaves_by_itself_and_serves_again_when_it_continues() {
+    let cluster = Cluster::start_with(&["a", "b", "c", "d"], &["--dead-after", "1"]);
+    let [a, .., d] = &cluster.nodes[..] else { unreachable!() };
+    until("the level has risen", || (a.status()["cluster"]["level"] != 0).then_some(()));
+    d.process.stop();
+    until_nodes(&a.admin, &[("a", "alive"), ("b", "alive"), ("c", "alive")]);
+    until_state(a, "well");
+    a.operate(&["status", "--can-stop", "d"]).with_code(0);
+    set(a, "meanwhile");
+    d.process.signal(Signal::CONT);
+    until_nodes(&a.admin, &[("a", "alive"), ("b", "alive"), ("c", "alive"), ("d", "alive")]);
+    until_ready(&d.admin);
+    set(d, "afterwards");
+    assert_eq!(keys(d), ["afterwards", "meanwhile"]);
+}
+
+#[test]
 fn both_sides_of_a_split_report_it_and_lose_nothing_when_the_advice_is_followed() {
     let mut specs = founders(&["a", "b", "c"], &[]);
     let backups = folder("split");
@@ -105,9 +142,6 @@ fn both_sides_of_a_split_report_it_and_lose_nothing_when_the_advice_is_followed(
     // The operator takes two paused nodes for gone.
     cluster.nodes[1..].iter().for_each(|node| node.process.signal(Signal::STOP));
     until_gone(cluster.admin(0), &["b", "c"]);
-    for name in ["b", "c"] {
-        until("it is forgotten", || (cluster.nodes[0].operate(&["forget", name]).code == Some(0)).then_some(()));
-    }
     set(&cluster.nodes[0], "minority");
     let abandoned_offset = offset_of(&cluster.nodes[0], "minority");
     cluster.nodes[1..].iter().for_each(|node| node.process.signal(Signal::CONT));
@@ -204,8 +238,7 @@ fn backup_of_a_later_side_has_no_value_of_the_earlier_one() {
     c.process.stop();
     a.process.signal(Signal::CONT);
     until_gone(&a.admin, &["b", "c"]);
-    // The state is `waiting` or `recovering`, by whether a has learned that it was fenced.
-    until_nodes(&a.admin, &[("a", "alive"), ("b", "fenced"), ("c", "fenced")]);
+    until_nodes(&a.admin, &[("a", "alive")]);
     b.process.signal(Signal::CONT);
     c.process.signal(Signal::CONT);
     until_state(a, "split");
@@ -214,6 +247,6 @@ fn backup_of_a_later_side_has_no_value_of_the_earlier_one() {
     set(b, "majority");
 
     let file = folder("later").join("a");
-    a.run(&["backup", file.to_str().unwrap()]).wait().with_code(1);
-    assert_eq!(keys_in_partial(&file), ["shared"]);
+    until("a backup", || (a.run(&["backup", file.to_str().unwrap()]).wait().code == Some(0)).then_some(()));
+    assert_eq!(keys_in_backup(&file), ["shared"]);
 }

@@ -88,7 +88,7 @@ pub enum Command {
         /// The node.
         node: NodeId,
     },
-    /// Removes a node. The node must be dead, or hold no copies. The copies of a dead node are lost.
+    /// Removes a node, also one that has left. The node must be dead, or hold no copies. The copies of a dead node are lost.
     Forget {
         /// The node.
         node: NodeId,
@@ -189,6 +189,12 @@ pub enum Command {
         /// The [hour](crate::loss::Losses::hour) that the proposer has known for an hour of elapsed time.
         hour: MapVersion,
     },
+    /// Lets the node of an evicted process leave, if it has no copies and no vbucket lacks one. The proposer checks that the node
+    /// has no vote. Needs [`Level::LOSSES`].
+    Leave {
+        /// The process.
+        member: Member,
+    },
 }
 
 impl Command {
@@ -278,7 +284,7 @@ pub enum Outcome {
     Found(Result<(), FoundRefusal>),
     /// The answer to [`Command::Register`] and [`Command::Resume`].
     Register(Result<Registration, RegisterRefusal>),
-    /// The answer to [`Command::Fence`], `Unfence`, `Evict`, `Drain`, `Undrain`, `Forget`, `SetAside` and `Reinstate`.
+    /// The answer to [`Command::Fence`], `Unfence`, `Evict`, `Drain`, `Undrain`, `Forget`, `SetAside`, `Reinstate` and `Leave`.
     Node(Result<Effect, NodeRefusal>),
     /// The answer to [`Command::AlterIsr`]: the new ISR version for each change.
     AlterIsr(Result<Vec<Result<IsrVersion, IsrRefusal>>, BatchRefusal>),

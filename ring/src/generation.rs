@@ -4,7 +4,8 @@
 //! generation, or from an ancestor to its descendant. Two generations of which neither continues the other are a *split*.
 //!
 //! **Invariant:** a process with copies changes its generation only if the founder has asked it. So no process ends, or drops a
-//! copy, on the word of a generation that knew nothing of it.
+//! copy, on the word of a generation that knew nothing of it. A process whose copies its own generation has replaced needs no
+//! asking ([`ClusterMap::has_released`](crate::map::ClusterMap::has_released)).
 //!
 //! A generation's ancestry never changes. So it is no part of the replicated state, whose bytes older nodes must read. Nodes
 //! store it and send it beside that state.
@@ -104,6 +105,11 @@ impl Ancestry {
     #[must_use]
     pub fn contains(&self, id: GenerationId) -> bool {
         self.0.iter().any(|founding| founding.id == id)
+    }
+
+    /// The first index after an ancestor: that of the generation that has replaced it.
+    pub(crate) fn end_of(&self, ancestor: GenerationId) -> Option<LogIndex> {
+        self.0.iter().zip(self.0.iter().skip(1)).find(|(_, parent)| parent.id == ancestor).map(|(child, _)| child.index)
     }
 
     /// The offset of the first message of a lineage.

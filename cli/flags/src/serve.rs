@@ -74,7 +74,7 @@ pub struct ServeArgs {
     /// no message touches a disk.
     #[arg(long, env = "BROKY_SAVE_ON_STOP", value_parser = SWITCH)]
     pub save_on_stop: bool,
-    /// Rebuild a dead node's copies elsewhere after this many seconds.
+    /// Rebuild a dead node's copies elsewhere after this many seconds. The node then leaves, unless its vote is needed.
     #[arg(long, env = "BROKY_DEAD_AFTER", value_name = "SECONDS", default_value_t = 300, value_parser = number::<u64>())]
     pub dead_after: u64,
     /// End a consumer group after this time without members: `12h`, `7d`. Its position is then lost.

@@ -49,10 +49,13 @@ pub enum Operation {
     /// Move all replicas from a node, or from all but some nodes, and wait until that is done. Nothing is lost.
     Drain(DrainArgs),
     /// Remove a node that is empty or dead. Messages that only a dead node held are lost.
+    ///
+    /// A dead node whose copies and vote have moved to other nodes leaves by itself.
     Forget(ForgetArgs),
-    /// After a lost majority, say that the machines of some nodes are gone, so that the survivors continue without them.
+    /// After a lost majority, remove the nodes whose machines are gone, so that the survivors continue without them.
     ///
     /// First make sure that no process of these nodes runs. Otherwise two clusters serve, and the data of one must be given up.
+    /// Messages that only these nodes held are lost.
     Gone(GoneArgs),
     /// End a split: keep one side, and end the nodes of all others.
     ///

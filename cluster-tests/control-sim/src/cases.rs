@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use broky_ring::level::Level;
 use broky_ring::member::Copies;
 
 use crate::Report;
@@ -55,6 +56,13 @@ pub const ALL: &[Case] = &[
     Case { name: "late-name", shape: three, script: all_restart_while_a_name_is_missing },
     Case { name: "one-expects", shape: || Shape::plain(5), script: all_restart_and_one_may_found },
     Case { name: "lost-machines", shape: three, script: machines_are_lost },
+    Case { name: "autoscaling", shape: || quick_to_evict(3), script: all_machines_are_replaced_under_new_names },
+    Case { name: "long-cut", shape: || quick_to_evict(4), script: node_is_cut_off_until_it_has_left },
+    Case {
+        name: "long-stop",
+        shape: || Shape { has_folders: true, ..quick_to_evict(4) },
+        script: node_is_stopped_until_it_has_left,
+    },
     Case { name: "founders-die", shape: || Shape::plain(5), script: founders_die },
     Case { name: "sick-leader", shape: three, script: raft_leader_keeps_stalling },
     Case { name: "sick-voter", shape: || Shape::plain(5), script: raft_leader_dies_beside_a_stalling_voter },
@@ -76,6 +84,10 @@ fn three() -> Shape {
 
 fn with_folders() -> Shape {
     Shape { has_folders: true, ..three() }
+}
+
+fn quick_to_evict(nodes: usize) -> Shape {
+    Shape { dead_after: seconds(1), ..Shape::plain(nodes) }
 }
 
 fn seconds(count: u64) -> Duration {
@@ -278,6 +290,70 @@ fn machines_are_lost(world: &mut World) -> Outcome {
     Ok(())
 }
 
+/// A new cluster raises its level after the first heartbeats, and no node leaves before that.
+fn await_level(world: &mut World) -> Outcome {
+    world.until(seconds(5), |world| world.processes().all(|process| process.map().level() == Level::CURRENT)).map(drop)
+}
+
+/// Waits until the node at `at` has left, by the maps of all other running nodes.
+fn await_departure(world: &mut World, at: usize) -> Outcome {
+    let name = world.seats[at].config.name.clone();
+    let has_left = world.until(seconds(20), |world| {
+        let mut others = all_but(world, at).into_iter().filter_map(|other| world.process(other));
+        others.all(|process| process.map().departed().any(|(_, node)| node.name == name))
+    })?;
+    require(has_left, Rule::Returns, || format!("{name} does not leave"))
+}
+
+fn await_whole(world: &mut World) -> Outcome {
+    require(world.until(seconds(20), World::is_whole)?, Rule::Returns, || "the cluster needs an operator".to_owned())
+}
+
+/// Afterwards, a majority is lost.
+fn all_machines_are_replaced_under_new_names(world: &mut World) -> Outcome {
+    await_level(world)?;
+    for old in world.production() {
+        world.kill(old);
+        world.seats[old].is_retired = true;
+        let new = install_elsewhere(world, &format!("new{old}"));
+        world.start(new)?;
+        await_departure(world, old)?;
+    }
+    lose(world, &world.production()[1..])?;
+    await_whole(world)
+}
+
+/// Before the second return, the other nodes lose their majority.
+fn node_is_cut_off_until_it_has_left(world: &mut World) -> Outcome {
+    await_level(world)?;
+    for lost in [0, 2] {
+        let absent = rand::Rng::random_range(&mut world.rng, 0..4);
+        let others = all_but(world, absent);
+        world.cut(&[absent], &others, Cut::Drop);
+        await_departure(world, absent)?;
+        lose(world, &others[..lost])?;
+        world.pass(seconds(4))?;
+        world.heal();
+        await_whole(world)?;
+    }
+    Ok(())
+}
+
+/// The node has a saved file. Before its second return, the other nodes lose their majority.
+fn node_is_stopped_until_it_has_left(world: &mut World) -> Outcome {
+    await_level(world)?;
+    for lost in [0, 2] {
+        let absent = rand::Rng::random_range(&mut world.rng, 0..4);
+        world.stop_and_save(absent);
+        await_departure(world, absent)?;
+        lose(world, &all_but(world, absent)[..lost])?;
+        world.pass(seconds(4))?;
+        world.start(absent)?;
+        await_whole(world)?;
+    }
+    Ok(())
+}
+
 /// Three of five founders die when they have promised.
 fn founders_die(world: &mut World) -> Outcome {
     lose(world, &world.production())?;
@@ -328,6 +404,9 @@ mod tests {
         name_that_dns_does_not_know_yet_delays_no_founding: "late-name",
         only_node_with_expect_founds_the_cluster: "one-expects",
         survivor_continues_on_the_word_that_machines_are_gone: "lost-machines",
+        replaced_machines_delay_no_later_founding: "autoscaling",
+        process_that_was_cut_off_for_long_returns_by_itself: "long-cut",
+        node_that_was_off_for_long_returns_with_its_saved_file: "long-stop",
         promise_ends_when_its_founding_has_no_majority: "founders-die",
         stalling_raft_leader_steps_aside_and_returns: "sick-leader",
         failover_does_not_wait_for_a_voter_that_is_aside: "sick-voter",

@@ -125,7 +125,8 @@ impl World {
             format!("{label} is a second {me}")
         })?;
         let before = process.copies.map.replace(map.clone());
-        let is_refounded = before.as_ref().is_some_and(|before| before.ancestry().id() != map.ancestry().id());
+        let former = before.as_ref().map(|before| before.ancestry().id());
+        let is_refounded = former.is_some_and(|former| former != map.ancestry().id());
         let has_level = map.level() <= level && before.as_ref().is_none_or(|before| before.level() <= map.level());
         require(has_level || !map.is_current(me), Rule::KeepsLevel, || {
             format!("{label} has a map of level {}", map.level())
@@ -137,7 +138,9 @@ impl World {
         let has_no_place = |id: &VBucketId, _: &mut _| !map.vbucket(*id).unwrap().has_copy_at(me.node);
         let dropped: Vec<_> = process.copies.logs.extract_if(.., has_no_place).collect();
         // Within a generation, a copy ends only after a move, or when an operator has given it up.
-        for (_, log) in dropped.iter().filter(|_| is_refounded) {
+        // A node that has left in the former generation has had such a move.
+        let shows_move = |it: &Arc<ClusterMap>| it.has_left(me) && Some(it.ancestry().id()) == former;
+        for (_, log) in dropped.iter().filter(|_| is_refounded && !self.ledger.maps.values().any(shows_move)) {
             self.check_dropped(at, &log.writes, "has no place in the new generation")?;
         }
         Ok(())

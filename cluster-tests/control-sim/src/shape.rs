@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use broky_control::DEAD_AFTER;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
@@ -31,6 +32,7 @@ pub(crate) struct Shape {
     /// Wall clocks are off by up to years, or were never set.
     pub(crate) has_wrong_clocks: bool,
     pub(crate) delay_max: Duration,
+    pub(crate) dead_after: Duration,
     pub(crate) accidents: Vec<Accident>,
 }
 
@@ -47,6 +49,7 @@ impl Shape {
             has_pods: false,
             has_wrong_clocks: false,
             delay_max: Duration::from_millis(3),
+            dead_after: DEAD_AFTER,
             accidents: Vec::new(),
         }
     }
@@ -69,6 +72,7 @@ impl Shape {
             has_pods,
             has_wrong_clocks: rng.random_ratio(1, 4),
             delay_max: Duration::from_millis(*[0, 3, 3, 20].choose(&mut rng).unwrap()),
+            dead_after: DEAD_AFTER,
             accidents,
         }
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use broky_control::{Control, ControlConfig, DEAD_AFTER};
+use broky_control::{Control, ControlConfig};
 use broky_proto::id::VBucketCount;
 use broky_ring::level::Level;
 use broky_ring::member::{Addresses, Copies, Zone};
@@ -130,7 +130,7 @@ impl World {
             predecessors: Vec::new(),
             saved_generation: None,
             ancestor: None,
-            dead_after: DEAD_AFTER,
+            dead_after: self.shape.dead_after,
             tls: None,
             audit: None,
         };

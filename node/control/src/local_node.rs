@@ -148,6 +148,11 @@ impl LocalNode {
         map.vbucket_count().map(|_| map.ancestry().id())
     }
 
+    /// Whether the newest map says that this process's node has left the cluster.
+    pub(super) fn has_left(&self) -> bool {
+        self.me().is_some_and(|me| self.map.borrow().has_left(me))
+    }
+
     /// Whether this process must end.
     pub(super) fn has_ended(&self) -> bool {
         self.ended.borrow().is_some()
@@ -208,12 +213,13 @@ impl LocalNode {
     }
 
     /// Ends this process if the map shows that a newer process has taken over its node, or that `broky forget` has
-    /// removed the node.
+    /// removed the node. A process whose node has only left registers again.
     pub(super) fn check_standing(&self) {
-        let Some(me) = self.me() else { return };
-        match standing(&self.map(), me) {
+        let map = self.map();
+        let Some(me) = self.me().filter(|me| !map.has_left(*me)) else { return };
+        match standing(&map, me) {
             pb::Standing::Replaced => {
-                let by = self.map().node(me.node).map(|node| node.incarnation).unwrap_or_default();
+                let by = map.node(me.node).map(|node| node.incarnation).unwrap_or_default();
                 self.end(End::Replaced { name: self.name.clone(), by });
             }
             pb::Standing::Forgotten => self.end(End::Forgotten { name: self.name.clone() }),

@@ -132,7 +132,7 @@ async fn forget(admin: Arc<Admin>, Call { name, .. }: Call) -> Answer {
 
 async fn gone(admin: Arc<Admin>, Call { name, .. }: Call) -> Answer {
     match admin.control.note_gone(&name) {
-        Ok(()) => Answer::text(StatusCode::OK, format_args!("the cluster no longer waits for the address of {name}")),
+        Ok(()) => Answer::text(StatusCode::OK, format_args!("the cluster no longer waits for {name}")),
         Err(refusal) => Answer::text(StatusCode::CONFLICT, refusal),
     }
 }
@@ -243,7 +243,7 @@ async fn propose(admin: &Admin, name: &str, command: impl FnOnce(NodeId) -> Comm
     if map.nodes().next().is_none() {
         return without_cluster();
     }
-    let Some((node, _)) = map.nodes().find(|(_, node)| node.name == name) else {
+    let Some((node, _)) = map.known_as(name) else {
         return Answer::text(StatusCode::NOT_FOUND, format!("no node is called {name:?}"));
     };
     match admin.control.propose(command(node)).await {

@@ -32,7 +32,7 @@ pub struct MapDiff {
     pub shards: Option<NonZeroU16>,
     /// The number of vbuckets.
     pub vbuckets_len: u16,
-    /// The ids of all registered nodes, ascending. The receiver removes all other nodes.
+    /// The ids of all registered nodes and of those that have left, ascending. The receiver removes all other nodes.
     pub registered: Vec<NodeId>,
     /// The nodes that changed.
     pub nodes: Vec<(NodeId, Node)>,
@@ -94,7 +94,7 @@ impl ClusterMap {
             shards: self.shards,
             vbuckets_len: u16::try_from(self.vbuckets.len()).unwrap_or(u16::MAX),
             registered: self.nodes.keys().copied().collect(),
-            nodes: self.nodes().filter(|(_, n)| n.version > since).map(|(id, n)| (id, n.clone())).collect(),
+            nodes: self.entries().filter(|(_, n)| n.version > since).map(|(id, n)| (id, n.clone())).collect(),
             vbuckets: self.vbuckets().filter(|(_, v)| v.version > since).map(|(id, v)| (id, v.clone())).collect(),
         }
     }

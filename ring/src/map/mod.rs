@@ -77,6 +77,9 @@ pub enum Liveness {
     Fenced,
     /// The process was fenced for too long, so the cluster rebuilds its copies on other nodes.
     Evicted,
+    /// The node is no longer registered, but its process may register again. [`ClusterMap::nodes`] and [`ClusterMap::node`] omit
+    /// such a node. Needs [`Level::LOSSES`].
+    Left,
 }
 
 /// The nodes that hold and lead one vbucket.
@@ -187,7 +190,7 @@ impl ClusterMap {
     /// Lowers `copies` to the number of nodes that are not draining.
     #[must_use]
     pub fn capped(&self, copies: Copies) -> Copies {
-        copies.capped(self.nodes.values().filter(|node| !node.is_draining).count())
+        copies.capped(self.nodes().filter(|(_, node)| !node.is_draining).count())
     }
 
     /// The number of vbuckets. `None` before the cluster is founded.
@@ -205,13 +208,18 @@ impl ClusterMap {
 
     /// The registered nodes, by id ascending.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &Node)> {
+        self.entries().filter(|(_, node)| node.liveness != Liveness::Left)
+    }
+
+    /// The registered nodes and those that have left, by id ascending.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (NodeId, &Node)> {
         self.nodes.iter().map(|(id, node)| (*id, node))
     }
 
     /// The registered node with this id.
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&Node> {
-        self.nodes.get(&id)
+        self.nodes.get(&id).filter(|node| node.liveness != Liveness::Left)
     }
 
     /// The name that the operator gave a node. Empty when the node is not registered.
@@ -278,7 +286,7 @@ impl ClusterMap {
     pub fn is_settled(&self, member: Member) -> bool {
         let copies: usize = self.vbuckets.iter().map(|vb| vb.target.0.len()).sum();
         let is_placed = self.vbuckets.iter().any(|vb| vb.target.contains(member.node));
-        let is_spare = copies > 0 && copies < self.nodes.len();
+        let is_spare = copies > 0 && copies < self.nodes().count();
         self.is_alive(member) && (is_placed || is_spare) && self.missing_at(member) == 0
     }
 }

@@ -4,6 +4,7 @@ use broky_proto::id::Lineage;
 
 use super::ClusterState;
 use crate::lineage::LINEAGE_END;
+use crate::map::Liveness;
 use crate::member::LogIndex;
 
 /// After a loss of raft entries, each vbucket skips this many lineage numbers, and with them their ranges of offsets.
@@ -20,12 +21,12 @@ impl ClusterState {
     ///
     /// Drains and moves end, and learners become replicas. Otherwise the best copy could lose its place.
     ///
-    /// Every node and vbucket in the map also gets a new version, because other nodes fetch only entries that are newer
+    /// Every registered node and vbucket in the map also gets a new version, because other nodes fetch only entries that are newer
     /// than their own map. So they fetch all entries, and overwrite any changes that came from the lost raft entries.
     pub fn doubt(&mut self, index: LogIndex) {
         self.skip_to(index);
         let version = self.version();
-        for node in self.map.nodes.values_mut() {
+        for node in self.map.nodes.values_mut().filter(|node| node.liveness != Liveness::Left) {
             node.version = version;
             node.is_draining = false;
         }

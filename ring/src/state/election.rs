@@ -174,6 +174,13 @@ impl VBucket {
         self.leader = self.leader.filter(|leader| leader.node != node);
     }
 
+    /// Removes a node from the replicas, the learners and the target.
+    pub(super) fn remove_places(&mut self, node: NodeId) {
+        for nodes in [&mut self.replicas, &mut self.learners, &mut self.target.0] {
+            nodes.retain(|other| *other != node);
+        }
+    }
+
     /// Makes `leader` the vbucket's leader. The process must hold all committed messages.
     ///
     /// A leader from outside the ISR starts as the only ISR member, because it must first compare the other logs with

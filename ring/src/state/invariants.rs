@@ -89,7 +89,7 @@ impl ClusterState {
     }
 
     fn check_nodes(&self) -> Result<(), &'static str> {
-        let nodes: Vec<_> = self.map.nodes().collect();
+        let nodes: Vec<_> = self.map.entries().collect();
         let names: Vec<_> = nodes.iter().map(|(_, node)| &node.name).collect();
         let incarnations: Vec<_> = nodes.iter().map(|(_, node)| node.incarnation).collect();
         all([

@@ -165,7 +165,7 @@ impl ClusterState {
             return Err(Ineligible::Replaced { current: node.incarnation });
         }
         match node.liveness {
-            Liveness::Fenced | Liveness::Evicted => Err(Ineligible::Fenced),
+            Liveness::Fenced | Liveness::Evicted | Liveness::Left => Err(Ineligible::Fenced),
             // A draining node may stay in the ISR until other nodes have replaced it. It may not join an ISR, because
             // its replica will be dropped.
             Liveness::Alive if node.is_draining && !vbucket.isr.contains(&member) => Err(Ineligible::Draining),

@@ -30,6 +30,7 @@ impl ClusterState {
     pub(super) fn evict(&mut self, member: Member) -> Result<Effect, NodeRefusal> {
         match self.liveness(member)? {
             Liveness::Alive => Err(NodeRefusal::Alive),
+            Liveness::Left => Err(NodeRefusal::Unregistered),
             Liveness::Fenced | Liveness::Evicted => {
                 Ok(self.edit_node(member.node, |node| node.liveness = Liveness::Evicted, |_| ()))
             }

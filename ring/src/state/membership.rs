@@ -49,8 +49,8 @@ pub enum NodeRefusal {
 
 impl ClusterState {
     pub(super) fn drain(&mut self, id: NodeId, force: bool) -> Result<Effect, NodeRefusal> {
-        self.map.node(id).ok_or(NodeRefusal::Unregistered)?;
-        if self.is_draining(id) {
+        let node = self.map.nodes.get(&id).ok_or(NodeRefusal::Unregistered)?;
+        if node.is_draining || node.liveness == Liveness::Left {
             return Ok(Effect::Unchanged);
         }
         if self.staying().all(|(other, _)| other == id) {
@@ -71,8 +71,8 @@ impl ClusterState {
     }
 
     pub(super) fn forget(&mut self, id: NodeId) -> Result<Effect, NodeRefusal> {
-        let node = self.map.node(id).ok_or(NodeRefusal::Unregistered)?;
-        if self.map.nodes.len() == 1 {
+        let node = self.map.nodes.get(&id).ok_or(NodeRefusal::Unregistered)?;
+        if self.map.nodes().map(|(registered, _)| registered).eq([id]) {
             return Err(NodeRefusal::LastNode);
         }
         let copies = self.map.copies_at(id);
@@ -84,9 +84,7 @@ impl ClusterState {
         self.map.version = self.version();
         self.edit_all(|vbucket| {
             vbucket.strip(id);
-            for nodes in [&mut vbucket.replicas, &mut vbucket.learners, &mut vbucket.target.0] {
-                nodes.retain(|node| *node != id);
-            }
+            vbucket.remove_places(id);
         });
         Ok(Effect::Changed)
     }

@@ -13,12 +13,13 @@
 //! the same log, and must reach the same state. The placement algorithm may change freely, because only the proposer
 //! runs it, and the command carries the result.
 //!
-//! One file per concern: `configure`, `register`, `liveness`, `aside`, `membership`, `isr`, `lead`, `reassign`, `moves`.
-//! `election` elects leaders, `proposals` plans moves, `prepare` precedes a loss, `release` follows one, `refound` and
+//! One file per concern: `configure`, `register`, `liveness`, `aside`, `membership`, `departure`, `isr`, `lead`, `reassign`,
+//! `moves`. `election` elects leaders, `proposals` plans moves, `prepare` precedes a loss, `release` follows one, `refound` and
 //! `doubt` handle lost raft entries, `surpass` ends a split, `losses` records losses, and `invariants` checks the state.
 
 mod aside;
 mod configure;
+mod departure;
 mod doubt;
 mod election;
 mod invariants;
@@ -170,6 +171,7 @@ impl ClusterState {
                 Outcome::Configure(Ok(self.note_losses(vbuckets, groups, unix_s)))
             }
             Command::AgeLosses { hour } => Outcome::Configure(Ok(self.age_losses(hour))),
+            Command::Leave { member } => Outcome::Node(Ok(self.leave(member))),
         }
     }
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use broky_proto::id::{Lineage, NodeId};
+use broky_proto::id::{Lineage, MapVersion, NodeId};
 use broky_proto::planted::Bug;
 
 use super::ClusterState;
@@ -30,6 +30,8 @@ pub struct Bequest<'a> {
     pub survivors: &'a [(Member, BootId)],
     /// The generations to which survivors have consented before. These may have served, and ended.
     pub consents: &'a [Founding],
+    /// The names of the nodes whose machines are gone. From [`Level::LOSSES`] on, these nodes leave.
+    pub gone: &'a [String],
     /// The lowest level among the processes that have answered.
     pub level: Level,
     /// The random id of the new generation.
@@ -46,7 +48,7 @@ impl ClusterState {
         state.catch_up(bequest.map);
         // The other members get this state as bytes, which omit the field.
         state.map.aside = None;
-        for (member, boot) in bequest.survivors.iter().filter(|(member, _)| bequest.map.is_current(*member)) {
+        for (member, boot) in bequest.survivors.iter().filter(|(member, _)| is_latest(bequest.map, *member)) {
             state
                 .boots
                 .get_mut(&member.node)
@@ -65,6 +67,10 @@ impl ClusterState {
         } else {
             let end = Lineage(founding.lineage.0.saturating_sub(UNKNOWN_LINEAGES));
             state.map.vbuckets.iter_mut().for_each(|vbucket| vbucket.lineage_end = vbucket.lineage_end.max(end));
+            if founding.level >= Level::LOSSES {
+                let gone = bequest.map.nodes().filter(|(_, node)| bequest.gone.contains(&node.name));
+                gone.for_each(|(id, _)| state.depart(id, MapVersion(founding.index.0)));
+            }
             state.doubt(founding.index);
         }
         state.set_ancestry(&bequest.map.ancestry.child(founding));
@@ -82,9 +88,9 @@ impl ClusterState {
         if map.version <= self.map.version {
             return;
         }
-        self.boots.retain(|id, _| map.node(*id).is_some());
-        for (id, node) in map.nodes() {
-            if !self.map.is_current(Member { node: id, incarnation: node.incarnation }) {
+        self.boots.retain(|id, _| map.nodes.contains_key(id));
+        for (id, node) in map.entries() {
+            if !is_latest(&self.map, Member { node: id, incarnation: node.incarnation }) {
                 let boots = self.boots.entry(id).or_default();
                 boots.push_front(BootId::default());
                 boots.truncate(BOOTS_MAX);
@@ -121,4 +127,9 @@ impl ClusterState {
             level: if level >= Level::GENERATIONS { level.max(self.map.level) } else { self.map.level },
         }
     }
+}
+
+/// Whether `member` is the latest process of its node, which may have left.
+fn is_latest(map: &ClusterMap, member: Member) -> bool {
+    map.is_current(member) || map.has_left(member)
 }

@@ -95,12 +95,16 @@ impl ClusterState {
         if name.is_empty() || lengths.iter().any(|len| *len > NAME_BYTES_MAX) {
             return Err(RegisterRefusal::Name);
         }
-        let known = self.map.nodes().find(|(_, node)| node.name == name).map(|(id, node)| (id, node.incarnation));
+        let known = self.map.known_as(&name).map(|(id, node)| (id, node.incarnation));
         if let Some((node, incarnation)) = known
             && let Some(boots) = self.boots.get(&node)
         {
             if boots.front() == Some(&boot) {
-                return Ok(Registration { member: Member { node, incarnation } });
+                let member = Member { node, incarnation };
+                if self.map.has_left(member) {
+                    self.edit_node(node, |entry| entry.liveness = Liveness::Alive, |_| ());
+                }
+                return Ok(Registration { member });
             }
             if boots.contains(&boot) {
                 return Err(RegisterRefusal::Replaced { current: incarnation });

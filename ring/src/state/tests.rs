@@ -153,6 +153,7 @@ fn assert_accepted(outcome: &Outcome) {
 
 mod aside;
 mod copies;
+mod departure;
 mod leaving;
 mod losses;
 mod prepare;

@@ -238,6 +238,10 @@ impl World {
                 if self.nodes[at].member() == Some(member) && self.metadata.map().is_current(member) {
                     self.answer_beat(at);
                 }
+                // The answer shows the process that its node has left, so it registers again.
+                if self.nodes[at].member() == Some(member) && self.metadata.map().has_left(member) {
+                    self.send_control(at, Message::Register(self.nodes[at].boot));
+                }
                 if self.metadata.map().version() > version {
                     self.inform(at, version);
                 }
@@ -269,6 +273,7 @@ impl World {
         let decisions = self.metadata.decisions;
         self.restore_settings();
         self.metadata.watch(now);
+        self.remove_dead_node();
         if self.metadata.decisions > decisions {
             self.note_decisions();
         }
@@ -335,7 +340,7 @@ impl World {
         if map.version().0 < member.incarnation.0 {
             return;
         }
-        if !map.is_current(member) {
+        if !map.is_current(member) && !map.has_left(member) {
             return self.leave(at);
         }
         for worker in self.workers_of(at) {

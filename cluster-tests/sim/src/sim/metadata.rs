@@ -57,6 +57,8 @@ pub(super) struct Metadata {
     epochs: BTreeMap<(VBucketId, Epoch), Timestamp>,
     leaderless_until: Timestamp,
     boots: u64,
+    /// The nodes whose machines an operator has declared gone, until the next re-founding.
+    pub(super) gone: Vec<String>,
     /// The number of heartbeats so far.
     pub(super) beats: u64,
     /// The first violation of an invariant of the cluster state, as text.
@@ -77,6 +79,7 @@ impl Metadata {
             epochs: BTreeMap::new(),
             leaderless_until: Timestamp::default(),
             boots: 0,
+            gone: Vec::new(),
             beats: 0,
             broken: None,
             decisions: 0,
@@ -110,8 +113,16 @@ impl Metadata {
     ) {
         let id = GenerationId(self.next_boot().0);
         let unix_time = START + now.since(Timestamp::default());
-        self.state =
-            from.refounded(&Bequest { map: heard, survivors, consents: &[], level: Level::CURRENT, id, unix_time });
+        let gone = &std::mem::take(&mut self.gone);
+        self.state = from.refounded(&Bequest {
+            map: heard,
+            survivors,
+            consents: &[],
+            gone,
+            level: Level::CURRENT,
+            id,
+            unix_time,
+        });
         self.base = self.state.applied();
         if let Err(violation) = self.state.check_invariants() {
             self.broken.get_or_insert_with(|| format!("{violation:?}"));
@@ -246,7 +257,7 @@ impl Metadata {
                 Liveness::Fenced | Liveness::Evicted if !is_silent && heard.beats >= 2 => {
                     self.apply(Command::Unfence { member });
                 }
-                Liveness::Alive | Liveness::Fenced | Liveness::Evicted => {}
+                Liveness::Alive | Liveness::Fenced | Liveness::Evicted | Liveness::Left => {}
             }
         }
         let unsettled = self.recovering(now);
@@ -272,7 +283,7 @@ impl Metadata {
         match node.liveness {
             Liveness::Alive => drop(self.apply(Command::Drain { node: id, force: false })),
             Liveness::Fenced => drop(self.apply(Command::Evict { member })),
-            Liveness::Evicted => drop(self.apply(Command::Forget { node: id })),
+            Liveness::Evicted | Liveness::Left => drop(self.apply(Command::Forget { node: id })),
         }
     }
 

@@ -198,6 +198,17 @@ impl World {
         }
     }
 
+    /// Lets a dead node leave, as the steward does.
+    pub(super) fn remove_dead_node(&mut self) {
+        let map = self.metadata.map();
+        let votes = |node| self.raft.log.voters.iter().any(|id| self.nodes[id.node].name == map.name_of(node));
+        let departure = self.metadata.state().next_departure(votes);
+        if let Some(command) = departure.filter(|_| !self.metadata.is_leaderless(self.now())) {
+            self.say(|| format!("decided: {command:?}"));
+            self.metadata.apply(command);
+        }
+    }
+
     /// The voters that the raft leader would choose in a cluster without zones.
     fn wanted_voters(&self) -> BTreeSet<RaftId> {
         let current = &self.raft.log.voters;
@@ -218,7 +229,7 @@ impl World {
         Some(match node.liveness {
             _ if node.is_draining => Fitness::Leaving,
             Liveness::Alive => Fitness::Fit,
-            Liveness::Fenced | Liveness::Evicted => Fitness::Dead,
+            Liveness::Fenced | Liveness::Evicted | Liveness::Left => Fitness::Dead,
         })
     }
 }

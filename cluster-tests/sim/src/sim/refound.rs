@@ -43,8 +43,8 @@ impl World {
         let answers: Vec<_> = met.iter().map(answer).collect();
         let is_known = |other: &usize| {
             let name = &self.nodes[*other].name;
-            seat.log.voters.iter().any(|id| id.node == *other)
-                || self.newest_map(seat).nodes().any(|(_, it)| it.name == *name)
+            let is_listed = self.newest_map(seat).nodes().any(|(_, it)| it.name == *name);
+            (is_listed || seat.log.voters.iter().any(|id| id.node == *other)) && !self.metadata.gone.contains(name)
         };
         let nodes: BTreeSet<NodePlace> =
             (0..self.nodes.len()).filter(|other| *other != at && is_known(other)).map(|it| self.place(it)).collect();

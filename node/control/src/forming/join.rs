@@ -1,6 +1,7 @@
 //! Registration: a process asks the raft leader of its generation for an incarnation, and takes part in the raft group.
 //!
 //! A process keeps its incarnation for life. When it follows a later generation, it registers there again, under a new raft id.
+//! So it does when it was cut off for so long that its node has left the cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,6 +43,7 @@ const ADDRESSES_MAX: usize = 64;
 /// Keeps this process registered in a cluster, until it has to end.
 pub(crate) async fn keep_registered(forming: Arc<Forming>) {
     while !forming.node.has_ended() {
+        forming.leave_former_group().await;
         let is_settled = forming.groups.joined().is_some_and(|group| group.has_registered(forming.node.me()));
         match (forming.groups.joined(), forming.node.generation()) {
             (Some(_), _) if is_settled => {}
@@ -59,6 +61,20 @@ pub(crate) async fn keep_registered(forming: Arc<Forming>) {
 }
 
 impl Forming {
+    /// Stops raft when this node has left the cluster. The group sends it no entries any more, so only gossip shows that.
+    async fn leave_former_group(&self) {
+        let is_behind = |group: Arc<RaftGroup>| group.replicated.map().borrow().version() < self.node.map().version();
+        let is_due = || self.node.has_left() && self.groups.joined().is_some_and(is_behind);
+        if !is_due() {
+            return;
+        }
+        let _changing = self.groups.changing.lock().await;
+        if is_due() {
+            tracing::warn!("this node was unreachable for so long that it has left the cluster: it joins again");
+            self.groups.leave().await;
+        }
+    }
+
     /// Registers this process in the cluster of its raft group.
     async fn register(self: &Arc<Self>, group: &Arc<RaftGroup>) {
         if group.living_leader().is_none() {
@@ -186,6 +202,10 @@ impl Forming {
         // While the answer was under way, this process may have followed another generation, or left its raft instance.
         if self.node.generation().is_some_and(|own| own != id) || self.raft_id_for(id) != Some(raft) {
             return None;
+        }
+        // A founder without a log has lost the boot id of an absent process. The map would show that process as replaced.
+        if self.node.has_left() {
+            self.node.registered(me);
         }
         if self.node.has_ended() {
             return None;

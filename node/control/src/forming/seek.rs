@@ -190,7 +190,7 @@ impl Forming {
     fn belongs_to(&self, map: &ClusterMap, cluster_name: &str) -> bool {
         let crate::config::ControlConfig { name, addresses, join, .. } = &*self.config;
         let others = || map.nodes().map(|(_, node)| &node.addresses.peer).filter(|peer| **peer != addresses.peer);
-        map.nodes().any(|(_, node)| node.name == *name && node.addresses.peer == addresses.peer)
+        map.known_as(name).is_some_and(|(_, node)| node.addresses.peer == addresses.peer)
             && (others().any(|peer| join.contains(peer) || lock(&self.search.published).values().any(|it| it == peer))
                 || self.search.count_others(join, &addresses.peer) == 0
                 || !cluster_name.is_empty() && cluster_name == self.config.cluster_name)

@@ -88,7 +88,14 @@ impl Forming {
             match relation.map(|((ours, own), (theirs, other))| (ours == theirs).then(|| own.relation_to(&other))) {
                 None | Some(Some(Relation::Same)) => usable.push(met),
                 Some(Some(Relation::Follow)) => return self.follow(&met).await,
-                Some(Some(Relation::Split)) => rivals.push(met),
+                // Only the absent process knows whether it has returned since. If so, it reports the split.
+                Some(Some(Relation::Split)) if self.has_left_earlier(&met) => {}
+                Some(Some(Relation::Split)) => {
+                    if is_leaderless && self.is_descendant(&met) {
+                        self.follow(&met).await;
+                    }
+                    rivals.push(met);
+                }
                 Some(None) if self.is_twin(&met) => rivals.push(met),
                 Some(Some(Relation::Followed) | None) => {}
             }
@@ -110,7 +117,7 @@ impl Forming {
         let addresses: BTreeSet<String> = match is_leaderless {
             true => self.places().into_iter().chain(self.nodes().into_iter().map(|node| node.address)).collect(),
             false => {
-                let nodes = map.nodes().map(|(_, node)| node.addresses.peer.clone());
+                let nodes = map.nodes().chain(map.departed()).map(|(_, node)| node.addresses.peer.clone());
                 nodes.chain(self.config.join.iter().cloned()).filter(|address| !is_living(address)).collect()
             }
         };
@@ -156,12 +163,24 @@ impl Forming {
     /// Whether a process of another cluster was meant to be a node of this one. It then has the name and the address of a node,
     /// or the founding went ahead without it.
     fn is_twin(&self, met: &Met) -> bool {
-        let known = self.node.node_called(&met.process.name);
-        let is_namesake = met.is_at_published_address() && known.is_some_and(|(_, address)| address == met.address);
+        let map = self.node.map();
+        let known = map.known_as(&met.process.name);
+        let is_namesake =
+            met.is_at_published_address() && known.is_some_and(|(_, it)| it.addresses.peer == met.address);
         self.config.matches_name(&met.process) && (is_namesake || lock(&self.absentees).contains(&met.address))
     }
 
-    /// Leaves this process's generation for that of `met`. [`super::join`] then registers the process there.
+    /// Whether `met` has no raft leader, and is still in an earlier generation, which its node has left.
+    fn has_left_earlier(&self, met: &Met) -> bool {
+        let Some((_, theirs)) = met.generation.as_ref().filter(|_| !met.answer.has_leader) else { return false };
+        self.node.map().left_before_end_of(theirs.id(), &met.process.name).is_some()
+    }
+
+    fn is_descendant(&self, met: &Met) -> bool {
+        met.generation.as_ref().zip(self.node.generation()).is_some_and(|((_, theirs), own)| theirs.contains(own))
+    }
+
+    /// Leaves this process's generation for that of `met`, if it may. [`super::join`] then registers the process there.
     async fn follow(self: &Arc<Self>, met: &Met) {
         let Some((_, ancestry)) = &met.generation else { return };
         let Ok(mut diff) = self.gossip.fetch_map(&met.address, MapVersion(0)).await else { return };
@@ -175,7 +194,8 @@ impl Forming {
         let _changing = self.groups.changing.lock().await;
         let own = self.own_description();
         let relation = own.standpoint().zip(met.standpoint()).map(|((_, own), (_, other))| own.relation_to(&other));
-        if relation != Some(Relation::Follow) || self.node.has_ended() {
+        let is_released = !own.answer.has_leader && map.has_released(&self.config.name, &self.node.map());
+        if !(relation == Some(Relation::Follow) || is_released) || self.node.has_ended() {
             return;
         }
         tracing::info!(generation = %ancestry.id(), "the cluster continues in another generation");
@@ -207,8 +227,11 @@ impl Forming {
             // The newer map may have more nodes.
             return drop(self.gossip.pull_map(&ahead.address).await);
         }
+        let mut gone: Vec<String> = survivors.iter().chain([&&own]).flat_map(|met| met.answer.gone.clone()).collect();
         let mut nodes = self.nodes();
-        nodes.retain(|node| !survivors.iter().chain([&&own]).any(|met| met.answer.gone.contains(&node.name)));
+        nodes.retain(|node| !gone.contains(&node.name));
+        // A node that already runs on another machine keeps its places, because it may bring a saved file.
+        gone.retain(|name| usable.iter().chain([&own]).all(|met| met.process.name != *name));
         let mut voters = self.groups.joined().map(|group| group.voter_sets()).unwrap_or_default();
         // The log of a learner can show a quorum that the older logs of the voters do not allow.
         let me = own.survivor();
@@ -228,14 +251,20 @@ impl Forming {
             }
             Verdict::Found => {
                 let level = usable.iter().map(|met| Level(met.process.level)).fold(self.config.level, Level::min);
-                if let Err(error) = self.found_generation(&own, &survivors, level).await {
+                if let Err(error) = self.found_generation(&own, &survivors, &gone, level).await {
                     tracing::info!(%error, "the raft group was not re-founded yet");
                 }
             }
         }
     }
 
-    async fn found_generation(self: &Arc<Self>, own: &Met, others: &[&Met], level: Level) -> Result<(), FoundingError> {
+    async fn found_generation(
+        self: &Arc<Self>,
+        own: &Met,
+        others: &[&Met],
+        gone: &[String],
+        level: Level,
+    ) -> Result<(), FoundingError> {
         let all = || others.iter().copied().chain([own]);
         let identity =
             |met: &Met| Some((member(met.answer.member.as_ref()?), BootId((*met.process.boot).try_into().ok()?)));
@@ -244,6 +273,7 @@ impl Forming {
             map: &map,
             survivors: &all().filter_map(identity).collect::<Vec<_>>(),
             consents: &all().flat_map(|met| met.consents.clone()).collect::<Vec<_>>(),
+            gone,
             level,
             id: GroupId(random().map_err(GroupError::System)?),
             unix_time: unix_time(),

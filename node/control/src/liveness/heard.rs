@@ -116,7 +116,7 @@ impl Heard {
                     life.fenced = Some(now);
                     life.beats = 0;
                 }
-                Liveness::Fenced | Liveness::Evicted => {}
+                Liveness::Fenced | Liveness::Evicted | Liveness::Left => {}
             }
         }
     }

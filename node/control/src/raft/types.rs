@@ -268,6 +268,7 @@ mod tests {
             map: machine.state().map(),
             survivors: &[],
             consents: &[],
+            gone: &[],
             level: Level::CURRENT,
             id: GroupId([2; 16]),
             unix_time: std::time::Duration::ZERO,

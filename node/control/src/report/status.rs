@@ -273,7 +273,7 @@ impl Control {
                     Liveness::Alive if !is_current && me != Some(id) => "unknown",
                     Liveness::Alive => "alive",
                     Liveness::Fenced => "fenced",
-                    Liveness::Evicted => "evicted",
+                    Liveness::Evicted | Liveness::Left => "evicted",
                 }
                 .to_owned(),
                 is_draining: node.is_draining,

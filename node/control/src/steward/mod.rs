@@ -1,6 +1,6 @@
 //! The steward: the duties of the raft leader besides replication. It writes the initial cluster state (the *seed*)
 //! into a new raft log. It adds registered processes to the raft group, and removes the others. And it proposes the
-//! next moves of replicas and vbucket leaders, and raises the feature level.
+//! next moves of replicas and vbucket leaders, lets long-dead nodes leave, and raises the feature level.
 //!
 //! The steward is level-triggered: each round compares the current state with the desired one, and takes one step. So a
 //! lost step, or the unfinished work of an earlier leader, does no harm.
@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use broky_proto::id::{Epoch, MapVersion, NodeId, VBucketId};
+use broky_ring::command::{Command, Effect, Outcome};
 use broky_ring::lineage::first_lineage;
 use broky_ring::map::VBucket;
 use broky_ring::state::MoveLimits;
@@ -29,7 +30,7 @@ use crate::peer::Peers;
 use crate::raft::group::RaftGroup;
 use crate::raft::groups::Groups;
 use crate::raft::propose::ProposeError;
-use crate::raft::types::{Machine, Metrics, RaftId, Request};
+use crate::raft::types::{Answer, Machine, Metrics, RaftId, Request};
 use crate::timing;
 
 /// A member of the raft group that lacks at most this many log entries counts as caught up.
@@ -151,7 +152,7 @@ impl Steward {
                 if self.group.is_leader() { self.move_on().await } else { Ok(false) }
             }
             Next::Change(change) => self.change(change).await.map(|()| true),
-            Next::Move => Ok(self.raise_level().await? || self.move_on().await?),
+            Next::Move => Ok(self.raise_level().await? || self.move_on().await? || self.remove_dead_node().await?),
         }
     }
 
@@ -216,6 +217,22 @@ impl Steward {
         self.group
             .raise(|map| self.duties.monitor.evidence().heard().common_level(map, me, self.duties.config.level))
             .await
+    }
+
+    /// Lets a dead node without copies and without a vote leave. Returns whether one has left.
+    async fn remove_dead_node(&self) -> Result<bool, ProposeError> {
+        let voters = self.group.voters();
+        let departure = self.group.replicated.with(|machine| {
+            machine.state().next_departure(|node| machine.raft_id(node).is_some_and(|id| voters.contains(&id)))
+        });
+        let Some(command @ Command::Leave { member }) = departure else { return Ok(false) };
+        let map = self.group.replicated.map().borrow().clone();
+        let answer = self.group.write(Request::Command(command)).await?;
+        let has_left = answer == Answer::Outcome(Outcome::Node(Ok(Effect::Changed)));
+        if has_left {
+            tracing::warn!(node = map.name_of(member.node), "a dead node without copies has left the cluster");
+        }
+        Ok(has_left)
     }
 
     /// Proposes the next moves of replicas and vbucket leaders. Returns whether the map has changed.

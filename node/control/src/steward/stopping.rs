@@ -196,7 +196,7 @@ impl Duties {
             self.gossip.pull_map(&leader.address).await.map_err(|_| NoVerdict::NoLeader)?;
         }
         let map = self.node.map();
-        let (node, entry) = map.nodes().find(|(_, node)| node.name == name).ok_or(NoVerdict::UnknownNode)?;
+        let (node, entry) = map.known_as(name).ok_or(NoVerdict::UnknownNode)?;
         let present = self.present(&map).await;
         let metrics = group.metrics();
         let membership = metrics.membership_config.membership();

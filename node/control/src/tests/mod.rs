@@ -7,6 +7,7 @@
 mod clock;
 pub(super) mod cluster;
 mod death;
+mod departure;
 mod forming;
 mod peers;
 mod quiet;

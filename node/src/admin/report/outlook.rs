@@ -4,8 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use broky_control::{ClusterStatus, Side};
+use broky_control::{ClusterStatus, NodeStatus, Side};
 use broky_proto::id::NodeId;
+use broky_ring::level::Level;
 use broky_ring::map::{ClusterMap, Liveness, VBucket};
 
 use super::recovery::last_loss;
@@ -35,7 +36,7 @@ pub(super) fn judge(map: &ClusterMap, cluster: &ClusterStatus, recovery: &Recove
     } else if let Some(aside) = map.aside().filter(|_| dead.is_empty()) {
         set_aside(cluster, map.name_of(aside.node))
     } else if !dead.is_empty() || cluster.under_replicated > 0 {
-        degraded(cluster, &dead)
+        degraded(map, cluster, &dead)
     } else if !recovery.finished.is_empty() {
         let summary = "the cluster has recovered, and all copies are in sync";
         let action = if recovery.finished.empty_vbuckets > 0 {
@@ -116,7 +117,8 @@ fn without_leader(cluster: &ClusterStatus) -> Outlook {
     let mut outlook = if !awaited.is_empty() {
         let summary = format!("the majority is lost: the cluster waits for {names}");
         let action = format!(
-            "start {names} again, each at its address, or repair the network. Only for each machine that is off for good: `broky gone {}`",
+            "start {names} again, each at its address, or repair the network. Only for each machine that is off for good: \
+             `broky gone {}`, which gives up that node's copies",
             awaited.first().map_or("NODE", String::as_str)
         );
         outlook("no-majority", summary, "this node keeps its copies, and they may be the last ones", action)
@@ -158,7 +160,7 @@ fn recovering(recovery: &Recovery, dead: &Names) -> Outlook {
     Outlook { awaited: Vec::from_iter(recovery.awaited.clone()), ..outlook }
 }
 
-fn degraded(cluster: &ClusterStatus, dead: &Names) -> Outlook {
+fn degraded(map: &ClusterMap, cluster: &ClusterStatus, dead: &Names) -> Outlook {
     let names = list(dead, "and");
     let cause = match dead.len() {
         0 => format!("{} vbuckets are copying to regain a replica", cluster.under_replicated),
@@ -166,8 +168,15 @@ fn degraded(cluster: &ClusterStatus, dead: &Names) -> Outlook {
         _ => format!("{names} are dead"),
     };
     let effect = effect_on_pushes(cluster);
+    let is_needed = |node: &NodeStatus| node.copies > 0 || cluster.raft.voters.contains(&node.name);
+    let will_leave = map.level() >= Level::LOSSES
+        && cluster.under_replicated == 0
+        && !cluster.nodes.iter().any(|node| dead.contains(&node.name) && is_needed(node));
     let action = match dead.first() {
         None => "wait, and stop no node meanwhile".to_owned(),
+        Some(_) if will_leave => {
+            format!("start {names} again, or wait: a dead node without copies leaves by itself after --dead-after")
+        }
         Some(name) => format!("start {names} again. If a node is gone for good, remove it: `broky forget {name}`"),
     };
     outlook("degraded", format!("{cause}; {effect}"), NOTHING_LOST, action)

@@ -67,6 +67,7 @@ fn later_recovery_and_refounding_do_not_hide_that_no_copy_was_left() {
         map: &gossiped,
         survivors: &[],
         consents: &[],
+        gone: &[],
         level: Level::LOSSES,
         id: GenerationId([1; 16]),
         unix_time: Duration::ZERO,

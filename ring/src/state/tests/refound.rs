@@ -41,6 +41,7 @@ fn bequest(state: &ClusterState, id: u8, unix_time: Duration) -> Bequest<'_> {
         map: state.map(),
         survivors: &[],
         consents: &[],
+        gone: &[],
         level: Level::CURRENT,
         id: GenerationId([id; 16]),
         unix_time,

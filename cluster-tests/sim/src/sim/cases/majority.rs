@@ -79,3 +79,33 @@ fn leader_that_waits_for_a_living_replica_stays_alone_in_the_isr() {
     assert!(have(&world, 3));
     world.until(Duration::from_millis(2_500), |world| have(world, 1));
 }
+
+#[test]
+fn lone_survivor_commits_when_the_other_machines_are_gone() {
+    let mut world = three_voters(0);
+    world.push();
+    world.until(PATIENCE, |world| world.ends(2) == (1, 1));
+    [0, 1].into_iter().for_each(|at| world.cut_power(at));
+    world.metadata.gone = [0, 1].map(|at| world.nodes[at].name.clone()).into();
+    world.until(PATIENCE, |world| world.checks.coverage.continued == 1);
+    let (opened_at, _) = world.ends(2);
+    world.push();
+    world.until(PATIENCE, |world| world.ends(2).1 > opened_at);
+    [0, 1].into_iter().for_each(|at| world.start_node(at));
+    world.until(PATIENCE, |world| world.vbucket().isr.len() == 3 && world.vbucket().min_isr == 2);
+}
+
+#[test]
+fn paused_process_returns_after_its_node_has_left() {
+    let mut world = World::at_rest(&Options { voters: 1, ..World::small(4).options });
+    let paused = world.node_of(world.vbucket().leader.unwrap()).unwrap();
+    let member = world.member(paused);
+    world.push();
+    world.until(PATIENCE, |world| world.ends(paused) == (1, 1));
+    world.pause_node(paused);
+    world.until(PATIENCE, |world| !is_alive(world, paused));
+    world.metadata.apply(Command::Evict { member });
+    world.until(PATIENCE, |world| world.metadata.map().has_left(member));
+    world.resume_node(paused);
+    world.until(PATIENCE, |world| world.metadata.map().is_alive(member) && world.unrest_of_nodes().is_none());
+}

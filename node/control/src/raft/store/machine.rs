@@ -338,6 +338,7 @@ mod tests {
             map: first.state().map(),
             survivors: &[],
             consents: &[],
+            gone: &[],
             level: Level::LOSSES,
             id: GroupId([2; 16]),
             unix_time: std::time::Duration::ZERO,
