@@ -197,10 +197,14 @@ impl Group {
     /// such as an ack or a flush.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Timestamp> {
+        // A timer that the flush ignores would stay due, and the coordinator would spin.
+        let is_awaiting = self.members.is_awaiting();
+        let delivers = !is_awaiting && self.jobs.hold().is_none();
         let times = [
             self.has_steps_left().then_some(self.clock.now),
             self.members.next_timeout(),
-            self.pace.next_timeout().filter(|_| !self.members.is_awaiting()),
+            self.members.waits_until().filter(|_| delivers),
+            self.pace.next_timeout().filter(|_| delivers),
             self.first_deadline(),
             if let Some(Hold::UnreadLease(end)) = self.jobs.hold() { Some(end) } else { None },
             self.jobs.first_delayed().map(|(until, _)| until),
@@ -208,7 +212,7 @@ impl Group {
             self.jobs.next_recall(&self.members),
             self.jobs.save_period_end(),
             self.progress.next_batch(&self.jobs, &self.limit),
-            self.progress.gap_deadline(),
+            self.progress.gap_deadline().filter(|_| !is_awaiting),
         ];
         times.into_iter().flatten().min()
     }

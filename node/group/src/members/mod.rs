@@ -291,10 +291,15 @@ impl Members {
         Some(key)
     }
 
-    /// The earliest end of a wait for credit, for a busy member, or for members that have yet to rejoin.
+    /// The earliest end of a wait for credit, or for members that have yet to rejoin.
     pub(crate) fn next_timeout(&self) -> Option<Timestamp> {
         let credit = self.first_credit_deadline().map(|(deadline, _)| deadline);
-        [credit, self.waits_until, self.rejoin_deadline()].into_iter().flatten().min()
+        [credit, self.rejoin_deadline()].into_iter().flatten().min()
+    }
+
+    /// When the deliveries stop waiting for a member with a higher weight.
+    pub(crate) fn waits_until(&self) -> Option<Timestamp> {
+        self.waits_until
     }
 
     /// Gives the members and the takers the time back in which the coordinator did not run.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use broky_group::{Gap, Join, MemberId, STORE_INTERVAL};
-use broky_proto::id::{Offset, VBucketId};
+use broky_group::{Gap, Join, MemberId, STORE_INTERVAL, Seek};
+use broky_proto::id::{Lineage, Offset, VBucketId};
 
 use crate::coordinator::{A, B, Coordinator, VB};
 
@@ -62,6 +62,18 @@ fn notice_waits_without_a_timer_while_the_group_has_no_members() {
     coordinator.group.leave(B);
     coordinator.wait(DEADLINE);
     assert_eq!(coordinator.group.next_timeout(), None);
+    coordinator.join(B, 1, 1).unwrap();
+    assert_eq!(coordinator.flush().gaps, [(B, VB, GAP)]);
+}
+
+#[test]
+fn notice_has_no_timer_while_a_seek_waits_for_the_members() {
+    let mut coordinator = notified();
+    coordinator.wait(DEADLINE.saturating_sub(Duration::from_secs(1)));
+    coordinator.group.seek(Seek { positions: [(VB, (Lineage(1), GAP.to))].into(), keeps_from: None });
+    coordinator.wait(Duration::from_secs(2));
+    assert!(coordinator.group.next_timeout() > Some(coordinator.now));
+    coordinator.group.leave(A);
     coordinator.join(B, 1, 1).unwrap();
     assert_eq!(coordinator.flush().gaps, [(B, VB, GAP)]);
 }
