@@ -23,6 +23,7 @@ pub(crate) enum Cause {
     Values,
     UserValues,
     Groups,
+    Copies,
     ProcessMemory,
     ConnectionMemory,
     OpenFiles,
@@ -124,6 +125,7 @@ impl Cause {
             Self::Values => ("values", Full, "writes are rejected, because the room for values is full"),
             Self::UserValues => ("user_values", Full, "writes are rejected, because a user has reached its limit"),
             Self::Groups => ("groups", Full, "groups cannot start or grow, because the room for queues is full"),
+            Self::Copies => ("copies", Full, "copies are missing, because their values and queues exceed --memory"),
             Self::ProcessMemory => ("process_memory", Rejects, "clients wait or are disconnected at the memory limit"),
             Self::ConnectionMemory => ("connection_memory", Rejects, "clients are refused for lack of memory"),
             Self::OpenFiles => ("open_files", Rejects, "connections are closed, because the port is full"),
@@ -146,6 +148,7 @@ impl Cause {
             Self::Values => "remove values, write them as evictable, or raise --memory",
             Self::UserValues => "remove values or jobs, or raise the share or retained_max in the access file",
             Self::Groups => "delete unused groups, reduce backlogs, or raise --memory",
+            Self::Copies => "raise --memory of the node that lacks copies, or remove values and jobs",
             Self::ProcessMemory => {
                 "use fewer producers or smaller requests, or raise the container's limit or --memory"
             }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 import signal
 import socket
 import subprocess
@@ -88,5 +89,30 @@ def clients(binary: str) -> str:
         return ", ".join(causes(cluster))
 
 
+def sizes(binary: str) -> str:
+    cluster = Cluster(binary, "--workers", "1", "--vbuckets", "16")
+    small, large, _ = cluster.nodes
+    for node in cluster.nodes:
+        node.flags += ["--memory", "16MiB" if node is small else "128MiB"]
+    with cluster:
+        def store(number: int, size: int = 500_000, status: int = 200) -> bool:
+            return post(large.address, f"/v1/push/v{number}?retain", bytes(size))[0] == status
+
+        numbers = itertools.count()
+        cluster.wait_for("the small node rejects a value", lambda: store(next(numbers), status=507))
+        assert next(numbers) < 12, "the values exceed the room of the small node"
+        expect(cluster, "values", "full: ", "n1")
+
+        small.kill()
+        for number in range(40):
+            cluster.wait_for("the large nodes store a value", partial(store, number))
+        small.start()
+        cluster.wait_for("the status names the missing copies", lambda: "copies" in causes(cluster))
+        for number in range(4, 40):
+            cluster.wait_for("a value is removed", partial(store, number, 0))
+        cluster.wait_until_may_stop(large)
+    return "a small node limits the values, and takes only the copies that fit"
+
+
 def main() -> None:
-    side_by_side(parts_of((queues, clients), new_parser(__doc__).parse_args().binary))
+    side_by_side(parts_of((queues, clients, sizes), new_parser(__doc__).parse_args().binary))

@@ -53,6 +53,8 @@ const FREED_PER_VALUE: usize = 2;
 struct Values {
     by_offset: BTreeMap<Offset, Arc<Value>>,
     by_identity: BTreeMap<Arc<Value>, Offset>,
+    /// See [`Retained::kept_bytes`].
+    kept_bytes: usize,
 }
 
 /// A summary of the values of one vbucket.
@@ -134,6 +136,7 @@ impl Retained {
                 );
             } else {
                 self.tally.add(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
+                self.values_mut(vbucket).kept_bytes += Self::memory_of(stored);
             }
             let expiries =
                 if Terms::of(message, &fields).announce_expiry { &mut self.announced } else { &mut self.by_expiry };
@@ -256,31 +259,34 @@ impl Retained {
     fn remove(&mut self, vbucket: VBucketId, offset: Offset) {
         if let Some(value) = self.values_mut(vbucket).remove(offset) {
             self.extents.at_mut(vbucket).values -= 1;
-            self.release(vbucket, value);
+            self.values_mut(vbucket).kept_bytes -= self.release(vbucket, value);
         }
     }
 
     /// Cleans up after a value was removed from its [`Values`]: removes the value from the other indexes, and subtracts
-    /// its size from the sums.
-    fn release(&mut self, vbucket: VBucketId, value: Arc<Value>) {
+    /// its size from the sums. Returns its part of [`Retained::kept_bytes`].
+    fn release(&mut self, vbucket: VBucketId, value: Arc<Value>) -> usize {
         let stored = &value.stored;
         let Some((message, fields)) = scan_stored(stored) else {
             unreachable!("`take` kept a value of vbucket {vbucket} that it could not scan")
         };
-        if is_evictable(message, &fields) {
+        let kept_bytes = if is_evictable(message, &fields) {
             self.evictable.remove(
                 fields.key.of(message),
                 rank_of(vbucket, &fields),
                 stored.len() + EVICTABLE_OVERHEAD_BYTES,
             );
+            0
         } else {
             self.tally.subtract(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
-        }
+            Self::memory_of(stored)
+        };
         if let Some(at) = fields.expires_at() {
             self.by_expiry.remove(&(at, vbucket, Offset(fields.offset)));
             self.announced.remove(&(at, vbucket, Offset(fields.offset)));
         }
         self.by_key.remove(&Keyed { value, location: Location { vbucket, offset: Offset(fields.offset) } });
+        kept_bytes
     }
 
     fn values_mut(&mut self, vbucket: VBucketId) -> &mut Values {
@@ -365,6 +371,12 @@ impl Retained {
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.tally.value_bytes + self.tally.record_bytes + self.tally.bytes_in_shares + self.evictable.bytes()
+    }
+
+    /// The memory of the values and records of one vbucket, without the evictable ones, in bytes.
+    #[must_use]
+    pub fn kept_bytes(&self, vbucket: VBucketId) -> usize {
+        self.vbuckets.at(vbucket).as_ref().map_or(0, |values| values.kept_bytes)
     }
 
     /// The values that may give way.
@@ -710,7 +722,7 @@ mod tests {
         retained.take(VBUCKET, &stored(1, "", "b", "1"));
         assert_eq!(retained.bytes(), 2 * one);
         retained.take(VBUCKET, &stored(2, "", "a", ""));
-        assert_eq!((offsets(&retained), retained.bytes()), (vec![1], one));
+        assert_eq!((offsets(&retained), retained.bytes(), retained.kept_bytes(VBUCKET)), (vec![1], one, one));
         retained.clear(VBUCKET);
         retained.free_dropped();
         assert_eq!((offsets(&retained), retained.bytes()), (Vec::new(), 0));

@@ -50,13 +50,21 @@ impl ShardView for MappedShard<'_> {
     }
 
     fn room(&self) -> NodeRoom {
-        let memory = &self.0.config().memory;
         let usage = self.0.group_usage();
         NodeRoom {
-            memory_bytes: memory.limit_bytes(),
-            share_bytes: memory.backlog_share_bytes(),
+            memory_bytes: self.0.config().memory.limit_bytes(),
+            share_bytes: self.0.room().backlog_share_bytes(),
             used_bytes: usage.bytes,
             backlogs: usage.backlogs,
         }
+    }
+
+    fn tightest_room(&self) -> NodeRoom {
+        self.0.rooms_of_followers().fold(self.room(), |tightest, room| {
+            let other =
+                NodeRoom { share_bytes: room.backlog_share_bytes(), used_bytes: room.groups.used_bytes, ..tightest };
+            let has_less = other.share_bytes + tightest.used_bytes < tightest.share_bytes + other.used_bytes;
+            if has_less { other } else { tightest }
+        })
     }
 }

@@ -1,4 +1,5 @@
-//! Keeps the sessions of a worker within the memory that they share with other workers and with consumer groups.
+//! Keeps the sessions of a worker within the memory that they share with other workers and with consumer groups. Their records have
+//! copies, so the node with the least room decides.
 //!
 //! Queues may fill seven eighths of that room. New persistent sessions may fill three quarters, and filters a sixteenth more,
 //! but both displace queued messages only from one half. Each worker also has a small *floor* for queues and for the filters of
@@ -77,7 +78,7 @@ impl Allowance {
             self.counted_bytes = heap_bytes;
             cx.act(Action::CountHeap(self.counted_bytes));
         }
-        let NodeRoom { share_bytes, used_bytes, .. } = cx.node.shard().room();
+        let NodeRoom { share_bytes, used_bytes, .. } = cx.node.shard().tightest_room();
         cx.out.cache.bytes_max = share_bytes / 16 / cx.settings.workers;
         let floor = share_bytes / 8 / cx.settings.workers;
         let has_its_part = usage.fixed_bytes > share_bytes / 2 / cx.settings.workers;

@@ -61,6 +61,11 @@ pub trait ShardView {
     /// The node's memory for the owners of records.
     fn room(&self) -> NodeRoom;
 
+    /// Like [`ShardView::room`], at the node that has the least free memory for this shard's records.
+    fn tightest_room(&self) -> NodeRoom {
+        self.room()
+    }
+
     /// `None` when this shard does not lead the vbucket.
     fn lead(&self, vbucket: VBucketId) -> Option<Lead> {
         self.leader(vbucket).filter(|lead| lead.leader == self.me())

@@ -96,6 +96,9 @@ pub(crate) struct ClusterView {
     pub(crate) wanted_sessions: Vec<Member>,
     /// The sum of the sizes of all ISRs.
     pub(crate) copies_in_sync: usize,
+    /// Whether each node is meant to hold each vbucket.
+    pub(crate) is_mirrored: bool,
+    names: BTreeMap<NodeId, String>,
     /// The leader, ISR and replicas of each vbucket. Only the entries of vbuckets that this shard owns are up to date.
     assignments: VBucketMap<Assignment>,
     leaders: VBucketMap<Option<Member>>,
@@ -114,6 +117,8 @@ impl ClusterView {
             ancestry: Ancestry::default(),
             version: MapVersion(0),
             copies_in_sync: 0,
+            is_mirrored: true,
+            names: BTreeMap::new(),
             members: Vec::new(),
             aside: None,
             wanted_sessions: Vec::new(),
@@ -139,6 +144,15 @@ impl ClusterView {
         for (leader, (_, vbucket)) in self.leaders.values_mut().zip(map.vbuckets()) {
             *leader = vbucket.leader;
         }
+        self.is_mirrored = self.members.len() <= usize::from(map.copies().replicas);
+        if !self.names.iter().map(|(id, name)| (*id, name)).eq(map.nodes().map(|(id, node)| (id, &node.name))) {
+            self.names = map.nodes().map(|(id, node)| (id, node.name.clone())).collect();
+        }
+    }
+
+    /// The name of a node, for people.
+    pub(crate) fn name_of(&self, node: NodeId) -> &str {
+        self.names.get(&node).map_or("unknown", String::as_str)
     }
 
     /// The offset of the first message of a lineage.

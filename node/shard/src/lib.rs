@@ -24,6 +24,7 @@
 //! | `outbox` | the actions for the caller | | |
 //! | `route` | divides a request among shards and leaders ([`Router`]) | | |
 //! | `shares` | the memory that a node reserves for users | | |
+//! | `room` | the memory that a node cannot evict, and its limits | | |
 //! | `cluster_view` | the cluster map, as this shard needs it | `ClusterView` | |
 //! | `chores` | long work in steps | `Chores` | |
 //! | `logs` | the replicas, and their uncommitted blocks | `Logs` | |
@@ -69,6 +70,7 @@ mod post;
 mod readers;
 mod relay;
 mod roles;
+mod room;
 mod route;
 mod saved;
 mod shard;
@@ -88,6 +90,7 @@ pub use outcome::{Collector, Exception, ExceptionKind, PartOutcome, Reply};
 pub use post::{Handed, Handling, Post};
 pub use readers::HomeProgress;
 pub use roles::recovery::{Recovered, Recovery};
+pub use room::{Fill, Room};
 pub use route::divide::divide;
 pub use route::router::{Part, Routed, Router, Target, Whole};
 pub use route::steps::PushSteps;

@@ -6,18 +6,10 @@
 //!
 //! **Invariant:** a change of the shares removes nothing. Data beyond a new limit only keeps new data out.
 
-use broky_delivery::{Evictable, Pool, Quota, Rank, Retained};
+use broky_delivery::{Evictable, Pool, Quota, Rank};
 use broky_proto::data_v1::{ShortShare, Surplus};
 
 use crate::config::ShardConfig;
-
-/// The bytes that a node can add to its shares, beside `group_bytes` of other groups. This limits a share only while data from
-/// before a change of the shares exceeds its room.
-pub(crate) fn node_free_bytes(config: &ShardConfig, retained: &Retained, group_bytes: usize) -> usize {
-    let value_bytes = retained.value_bytes() + config.memory.sum_of_others(config.shard).value_bytes;
-    let in_shares: usize = retained.shares().iter().map(|share| share.used_bytes()).sum();
-    config.memory.kept_bytes_max().saturating_sub(value_bytes + group_bytes + in_shares)
-}
 
 /// The shares that a follower names in its acknowledgements.
 pub(crate) fn short_shares(evictable: &Evictable) -> Vec<ShortShare> {

@@ -1,5 +1,7 @@
 //! The counters of a shard.
 
+use broky_proto::id::NodeId;
+
 /// Counters of a shard since its start.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct ShardStats {
@@ -22,6 +24,10 @@ pub struct ShardStats {
     pub records_full_messages: u64,
     /// The part of `rejected_messages` that did not fit into the node's room for values.
     pub values_full_messages: u64,
+    /// The follower whose room has caused the latest of these two kinds of rejection. `None` for this node.
+    pub full_follower: Option<NodeId>,
+    /// How often this shard has declined or stopped to copy a vbucket, because the node has no room for its values.
+    pub declined_copies: u64,
     /// The part of `rejected_messages` that did not fit into a user's limit for values.
     pub quota_full_messages: u64,
     /// Values that this shard has evicted as their leader.

@@ -57,6 +57,9 @@ pub struct AttachVBucket {
     pub vbucket: u32,
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
+    /// The memory of the leader's values and records in this vbucket, without evictable values. Older nodes send 0.
+    #[prost(uint64, tag = "3")]
+    pub kept_bytes: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Summaries {
@@ -100,6 +103,12 @@ pub struct Summary {
     /// Unset up to version 0.4.0.
     #[prost(message, optional, tag = "10")]
     pub copy: ::core::option::Option<Copy>,
+    /// The follower has no room for `kept_bytes`. Unless commits wait for it, the leader sends nothing, and asks again.
+    #[prost(bool, tag = "11")]
+    pub lacks_room: bool,
+    /// The values of the copied history exceed the follower's room. The leader restarts the log, and sends only its present values.
+    #[prost(bool, tag = "12")]
+    pub is_overfilled: bool,
 }
 /// The facts that a leader needs to continue a log in a new lineage.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -309,6 +318,28 @@ pub struct Ack {
     /// The shares that lack room at the follower. `surplus` does not apply to the values of a share. Older nodes have no shares.
     #[prost(message, repeated, tag = "5")]
     pub short_shares: ::prost::alloc::vec::Vec<ShortShare>,
+    /// Unset in most acknowledgements of messages without `retain`. Older nodes neither send nor heed it.
+    #[prost(message, optional, tag = "6")]
+    pub room: ::core::option::Option<Room>,
+}
+/// The memory that a follower's node cannot evict, and its limits.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Room {
+    /// Values outside shares.
+    #[prost(uint64, tag = "1")]
+    pub value_bytes: u64,
+    #[prost(uint64, tag = "2")]
+    pub value_bytes_max: u64,
+    /// Groups and MQTT sessions outside shares.
+    #[prost(uint64, tag = "3")]
+    pub group_bytes: u64,
+    #[prost(uint64, tag = "4")]
+    pub group_bytes_max: u64,
+    /// Both, and the shares.
+    #[prost(uint64, tag = "5")]
+    pub kept_bytes: u64,
+    #[prost(uint64, tag = "6")]
+    pub kept_bytes_max: u64,
 }
 /// A user's share that lacks room at a follower.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

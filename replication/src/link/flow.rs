@@ -91,6 +91,11 @@ impl Flow {
         self.window_bytes = self.window_bytes.clamp(WINDOW_BYTES_MIN, self.window_bytes_max);
     }
 
+    pub(super) fn limit_window(&mut self, bytes_max: usize) {
+        self.window_bytes_max = bytes_max;
+        self.window_bytes = self.window_bytes.min(bytes_max);
+    }
+
     /// Records that a frame has needed at least `delay`, on a link that makes progress.
     pub(super) fn note_delay(&mut self, now: Timestamp, delay: Duration) {
         if now.since(self.period_began) >= PERIOD {

@@ -245,7 +245,7 @@ pub struct Session {
     pub has_joiners: bool,
     /// Vbuckets with retained values that the follower lacks or has not acknowledged.
     values: BTreeMap<VBucketId, OlderValues>,
-    /// Vbuckets that stay [`Stage::Asked`], so that the follower keeps its older copy during a recovery.
+    /// Vbuckets that stay [`Stage::Asked`], because the follower keeps its older copy during a recovery, or lacks room.
     pub spares: BTreeSet<VBucketId>,
 }
 
@@ -361,6 +361,11 @@ impl Session {
     /// Whether frames are in flight that the follower needs before a vbucket can reach its next stage.
     pub fn is_attaching(&self) -> bool {
         self.acknowledged < self.staged.max(self.synced)
+    }
+
+    /// Replaces the upper limit of the window.
+    pub fn limit_window(&mut self, bytes_max: usize) {
+        self.flow.limit_window(bytes_max);
     }
 
     /// Whether new blocks fill the window.

@@ -83,6 +83,8 @@ struct Account {
     oldest_evictable_ns: AtomicI64,
     group_bytes: AtomicUsize,
     backlogs: AtomicUsize,
+    retained_bytes: AtomicUsize,
+    promised_bytes: AtomicUsize,
     /// 0 stands for `None`.
     oldest: AtomicU64,
     census: PublishedCensus,
@@ -118,6 +120,15 @@ pub struct GroupUsage {
     pub bytes: usize,
     /// Number of groups that have a record with saved jobs.
     pub backlogs: usize,
+}
+
+/// The memory that decides whether a follower takes further copies.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) struct CopyUsage {
+    /// All values and records, also evictable and dropped ones.
+    pub(crate) retained_bytes: usize,
+    /// The values and records that leaders have yet to send for accepted copies.
+    pub(crate) promised_bytes: usize,
 }
 
 impl Budget {
@@ -309,11 +320,21 @@ impl Budget {
     /// Counts new blocks of this size, while the node keeps `kept_bytes` that it cannot evict. The measure is the log of the
     /// smallest node, because a group can continue there. Spared blocks shorten the log of the other keys.
     pub(crate) fn add_turnover(&self, bytes: usize, kept_bytes: usize, spared_bytes: usize) {
-        let smallest = Some(self.turnover.smallest_bytes.load(Relaxed)).filter(|it| (1..self.limit_bytes).contains(it));
-        let (limit, target) = smallest.map_or((self.limit_bytes, self.target_bytes()), |it| (it, it - it / 8));
+        let (limit, target) =
+            self.smaller_bytes().map_or((self.limit_bytes, self.target_bytes()), |it| (it, it - it / 8));
         let room_bytes = target.saturating_sub(kept_bytes).max(limit.div_ceil(8));
         let log_bytes = room_bytes - spared_bytes.min(three_quarters(room_bytes));
         self.turnover.logs.fetch_add(((bytes as u64) << 32) / log_bytes as u64, Relaxed);
+    }
+
+    /// The limit of the cluster's smallest node, if that is below this node's.
+    pub(crate) fn smaller_bytes(&self) -> Option<usize> {
+        Some(self.turnover.smallest_bytes.load(Relaxed)).filter(|it| (1..self.limit_bytes).contains(it))
+    }
+
+    /// The uncommitted messages of one shard that the smallest node can hold, in bytes.
+    pub(crate) fn uncommitted_bytes_max(&self) -> usize {
+        (self.smaller_bytes().unwrap_or(self.limit_bytes) / self.accounts.len()).max(Self::SHARD_BYTES_MIN) / 2
     }
 
     pub(crate) fn set_smallest(&self, limit_bytes: usize) {
@@ -402,6 +423,23 @@ impl Budget {
             bytes: sum.bytes + account.group_bytes.load(Relaxed),
             backlogs: sum.backlogs + account.backlogs.load(Relaxed),
         })
+    }
+
+    /// Updates the copies in the account of the shard `me`, and returns those of the whole node.
+    pub(crate) fn exchange_copies(&self, me: ShardId, own: CopyUsage) -> CopyUsage {
+        let mut sum = CopyUsage::default();
+        for (shard, account) in (0..).map(ShardId).zip(self.accounts.iter()) {
+            let exchange = |counter: &AtomicUsize, bytes: usize| {
+                let bytes = bytes.next_multiple_of(GRAIN_BYTES);
+                if shard == me && counter.load(Relaxed) != bytes {
+                    counter.store(bytes, Relaxed);
+                }
+                counter.load(Relaxed)
+            };
+            sum.retained_bytes += exchange(&account.retained_bytes, own.retained_bytes);
+            sum.promised_bytes += exchange(&account.promised_bytes, own.promised_bytes);
+        }
+        sum
     }
 
     /// The memory of each shard except `me`.

@@ -48,10 +48,18 @@ impl Follower<'_> {
             self.from_leaders.link_mut(id).waiting = Some(attach);
             return Ok(());
         }
+        self.review_promises();
         let mut summaries = Vec::with_capacity(attach.vbuckets.len());
         for asked in attach.vbuckets {
             let vbucket = vbucket_of(asked.vbucket, self.vbuckets)?;
-            summaries.push(self.summary(vbucket, Epoch(asked.epoch)));
+            let mut summary = self.summary(vbucket, Epoch(asked.epoch));
+            if !summary.is_refused {
+                summary.lacks_room =
+                    !self.promise_room(vbucket, usize::try_from(asked.kept_bytes).unwrap_or(usize::MAX));
+                summary.is_overfilled =
+                    self.retained.from(vbucket, Offset::ZERO).next().is_some() && self.is_overfilled();
+            }
+            summaries.push(summary);
         }
         let frame = to_leader::Frame::Summaries(Summaries { summaries });
         out.to_leaders.push((id, encode_to_leader(frame).into()));

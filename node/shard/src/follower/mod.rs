@@ -14,14 +14,17 @@
 mod arrivals;
 mod attach;
 mod check;
+mod fit;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
-use broky_delivery::{ArenaId, Block, Evictable, Run};
+use broky_delivery::{ArenaId, Block, Retained, Run};
 use broky_proto::data_v1::{Ack, Attach, Committed, Detached, Reading, Replicated, Synced, to_leader};
 use broky_proto::id::{Epoch, Member, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
 use broky_proto::replicate::{PeerError, ReplicatedRun, encode_to_leader, vbucket as vbucket_of};
+use broky_proto::time::Timestamp;
 use broky_proto::wire::{stored_messages, stored_position};
 use broky_replication::{Following, ProducerState, Replica, RetryKeys, Role, SequenceRun};
 use bytes::Bytes;
@@ -31,7 +34,9 @@ pub use self::arrivals::Arrivals;
 pub(crate) use self::attach::Attached;
 use self::check::Header;
 pub(crate) use self::check::check_vbuckets;
+use self::fit::Promises;
 use crate::cluster_view::ClusterView;
+use crate::config::ShardConfig;
 use crate::ids::InboundId;
 use crate::logs::Logs;
 use crate::logs::block::{Part, origins_of, part_of};
@@ -39,8 +44,12 @@ use crate::logs::open_block::{Origin, Sealed};
 use crate::memory::arena::Arenas;
 use crate::memory::producers::ProducerCounts;
 use crate::outbox::{Frame, Outbox};
+use crate::room::Room;
 use crate::shares::{short_shares, surplus_of};
 use crate::stats::ShardStats;
+
+/// A follower reports its room for each frame with values and each ping. For other frames, it reports at most this often.
+const ROOM_PERIOD: Duration = Duration::from_millis(100);
 
 /// Why the follower closes a link from a leader. The follower keeps the messages that it has already stored, and the
 /// leader opens another link.
@@ -87,6 +96,10 @@ struct Inbound {
     acknowledged: u64,
     /// The `received_bytes` of the next acknowledgement. With `Some`, that one is due even without a new frame.
     report: Option<u64>,
+    /// Whether the next acknowledgement reports the node's room.
+    is_room_due: bool,
+    /// From this time on, any frame makes that report due.
+    room_at: Timestamp,
 }
 
 /// The links from leaders.
@@ -95,6 +108,7 @@ pub(crate) struct FromLeaders {
     links: BTreeMap<InboundId, Inbound>,
     /// Whether a leader sent a frame since the last flush.
     is_turn_due: bool,
+    promises: Promises,
 }
 
 /// Stores the vbuckets that a shard follows. Borrows only the necessary components of [`crate::Shard`].
@@ -102,7 +116,9 @@ pub(crate) struct Follower<'a> {
     pub(crate) vbuckets: VBucketCount,
     pub(crate) cluster: &'a ClusterView,
     pub(crate) logs: &'a mut Logs,
-    pub(crate) evictable: &'a Evictable,
+    pub(crate) config: &'a ShardConfig,
+    pub(crate) retained: &'a Retained,
+    pub(crate) group_heap_bytes: usize,
     pub(crate) arenas: &'a mut Arenas,
     pub(crate) producers: &'a mut ProducerCounts,
     pub(crate) from_leaders: &'a mut FromLeaders,
@@ -141,7 +157,16 @@ impl Follower<'_> {
         for (older, _) in self.from_leaders.links.extract_if(.., |_, link| link.leader.node == leader.node) {
             out.close_inbound.push((older, "replaced by a newer link".to_owned()));
         }
-        let link = Inbound { leader, waiting: None, blocks: VecDeque::new(), taken: 0, acknowledged: 0, report: None };
+        let link = Inbound {
+            leader,
+            waiting: None,
+            blocks: VecDeque::new(),
+            taken: 0,
+            acknowledged: 0,
+            report: None,
+            is_room_due: true,
+            room_at: Timestamp::default(),
+        };
         self.from_leaders.links.insert(id, link);
         if is_read {
             out.to_leaders.push((id, reading(true)));
@@ -160,26 +185,33 @@ impl Follower<'_> {
 
     /// Records that a frame was handled, so that the next flush acknowledges it. `seq` is `None` for a frame without a
     /// number.
-    pub(crate) fn note_frame(&mut self, id: InboundId, seq: Option<u64>) {
+    pub(crate) fn note_frame(&mut self, now: Timestamp, id: InboundId, seq: Option<u64>) {
         if let Some(seq) = seq {
             let link = self.from_leaders.link_mut(id);
             link.taken = link.taken.max(seq);
+            if link.room_at <= now {
+                link.is_room_due = true;
+                link.room_at = now.plus(ROOM_PERIOD);
+            }
         }
         self.from_leaders.is_turn_due = true;
     }
 
     /// Acknowledges the frames that arrived since the last flush.
     pub(crate) fn acknowledge(&mut self, out: &mut Outbox) {
+        self.follow_values();
         for (id, link) in &mut self.from_leaders.links {
             if link.taken > link.acknowledged || link.report.is_some() {
                 link.acknowledged = link.taken;
                 let received_bytes = link.report.take().unwrap_or(0);
+                let room = || Room::of(self.config, self.retained, self.group_heap_bytes).encode();
                 let ack = to_leader::Frame::Ack(Ack {
                     seq: link.taken,
                     received_bytes,
                     map_version: self.cluster.version.0,
-                    surplus: surplus_of(self.evictable.common()),
-                    short_shares: short_shares(self.evictable),
+                    surplus: surplus_of(self.retained.evictable().common()),
+                    short_shares: short_shares(self.retained.evictable()),
+                    room: std::mem::take(&mut link.is_room_due).then(room),
                 });
                 out.to_leaders.push((*id, encode_to_leader(ack).into()));
             }

@@ -39,11 +39,18 @@ impl Leader<'_> {
                 self.leading.request_round();
                 continue;
             }
-            let Some(attachment) = self.attachment(vbucket, member, &summary, &log) else {
+            let Some(mut attachment) = self.attachment(vbucket, member, &summary, &log) else {
                 self.expel(vbucket, member, out);
                 continue;
             };
-            if !matches!(attachment, Attachment::Keep { .. }) && log.is_usable() && self.needs_spare(member, vbucket) {
+            let is_counted = self.replica(vbucket).and_then(Replica::leader).is_some_and(|it| it.counts_on(member));
+            let committed = self.feed.view(vbucket).log().end();
+            // A follower that lacks committed messages cannot be elected, so it may lose its log.
+            if summary.is_overfilled && !is_counted && matches!(attachment, Attachment::Keep { to } if to < committed) {
+                attachment = Attachment::Restart { start: committed };
+            }
+            let loses_copy = !matches!(attachment, Attachment::Keep { .. }) && log.is_usable();
+            if summary.lacks_room && !is_counted || loses_copy && self.needs_spare(member, vbucket) {
                 self.leading.session_mut(id).spares.insert(vbucket);
                 continue;
             }

@@ -82,7 +82,9 @@ impl Leader<'_> {
     /// Does the periodic work on one link: renews its rate limit for catch-up, pings, and asks for log ends again.
     pub(crate) fn tick_session(&mut self, id: SessionId, is_idle: bool, out: &mut Outbox) {
         let allowance = self.leading.pace.allowance(self.lacks_copies(id));
+        let window_bytes_max = self.window_bytes_max();
         let session = self.leading.session_mut(id);
+        session.limit_window(window_bytes_max);
         session.allowance = allowance;
         session.has_sent_messages = false;
         if self.now.since(session.last_sent) >= if is_idle { IDLE_AFTER } else { PING_PERIOD } {
@@ -158,8 +160,13 @@ impl Leader<'_> {
     }
 
     /// The most unacknowledged bytes on one link. The link's window stays far below that.
-    pub(super) fn in_flight_bytes_max(&self) -> usize {
+    fn in_flight_bytes_max(&self) -> usize {
         (self.config.memory.share_bytes() / 2).max(8 << 20)
+    }
+
+    /// The largest window of a link. Each follower holds the messages that wait for the slowest link, so the smallest node decides.
+    pub(super) fn window_bytes_max(&self) -> usize {
+        self.config.memory.uncommitted_bytes_max() / 4
     }
 
     /// Closes links to followers that show no progress, or that have too many bytes in flight.

@@ -47,6 +47,7 @@ use crate::logs::block::{Part, origins_of, part_of};
 use crate::logs::open_block::{Origin, Sealed};
 use crate::logs::writers::SetId;
 use crate::outbox::{Frame, Outbox};
+use crate::room::{Report, Room};
 
 /// The nominal size of a frame without messages, such as a ping. The leader uses it when it counts a link's
 /// unacknowledged bytes.
@@ -59,6 +60,10 @@ pub const NOTICE_DELAY: Duration = Duration::from_millis(2);
 pub(crate) struct Leading {
     /// For each link: the users whose shares are full at the follower. No list is empty.
     full_shares: BTreeMap<SessionId, Vec<UserId>>,
+    /// The reports of the followers that may have less room than this node. A report outlives its link.
+    reports: BTreeMap<Member, Report>,
+    /// The follower whose room has rejected a message since its latest report.
+    pub(crate) full_follower: Option<Member>,
     /// Links to followers.
     sessions: BTreeMap<SessionId, Session>,
     /// The leader's state about each follower. This state remains when the link to the follower closes.
@@ -134,14 +139,42 @@ impl Leading {
         }
     }
 
-    pub(crate) fn has_full_shares(&self) -> bool {
+    pub(crate) fn has_full_follower(&self) -> bool {
         self.full_shares.keys().any(|id| self.is_open(*id))
+            || self.full_follower.is_some_and(|full| self.sessions.values().any(|session| session.member == full))
     }
 
-    /// Whether a user's share is full at a follower that gets the new messages of a vbucket.
-    pub(crate) fn is_share_full(&self, user: UserId, vbucket: VBucketId) -> bool {
-        let follows = |id| self.sessions.get(id).is_some_and(|session| session.stage(vbucket).is_live());
-        self.full_shares.iter().any(|(id, users)| users.contains(&user) && follows(id))
+    /// A follower that gets the new messages of a vbucket, and at which a user's share is full.
+    pub(crate) fn with_full_share(&self, user: UserId, vbucket: VBucketId) -> Option<Member> {
+        let full = self.full_shares.iter().filter(|(_, users)| users.contains(&user));
+        full.filter_map(|(id, _)| self.sessions.get(id)).find(|it| it.stage(vbucket).is_live()).map(|it| it.member)
+    }
+
+    /// Replaces the report of a follower's room.
+    pub(crate) fn set_report(&mut self, link: SessionId, report: Report, cluster: &ClusterView) {
+        let Some(member) = self.sessions.get(&link).map(|session| session.member) else { return };
+        self.full_follower.take_if(|full| *full == member);
+        // With the same values and no less memory, the follower is full no earlier than this node.
+        if cluster.is_mirrored && report.follower.kept.max_bytes >= report.leader.kept.max_bytes {
+            self.reports.remove(&member);
+        } else {
+            self.reports.insert(member, report);
+        }
+    }
+
+    /// Forgets the rooms of the processes that follow no vbucket of this shard any more.
+    pub(crate) fn forget_reports(&mut self, cluster: &ClusterView) {
+        self.reports.retain(|member, _| cluster.wanted_sessions.contains(member));
+    }
+
+    /// The estimated rooms of the followers that may have less than this node, which has `own`.
+    pub(crate) fn rooms(&self, own: Room) -> impl Iterator<Item = (Member, Room)> {
+        self.reports.iter().map(move |(member, report)| (*member, report.estimate(&own)))
+    }
+
+    /// Whether a follower gets the new messages of a vbucket at once.
+    pub(crate) fn is_live(&self, member: Member, vbucket: VBucketId) -> bool {
+        self.sessions.values().any(|session| session.member == member && session.stage(vbucket).is_live())
     }
 
     /// A link that the caller knows to be open. Panics if the link is closed.
@@ -211,7 +244,7 @@ impl Leader<'_> {
     /// Handles a newly opened link to a follower.
     pub(crate) fn handle_session_open(&mut self, now: Timestamp, id: SessionId, member: Member, out: &mut Outbox) {
         self.leading.followers.note_link(now, member);
-        let mut session = Session::new(member, self.config.vbuckets, now, self.in_flight_bytes_max() / 4);
+        let mut session = Session::new(member, self.config.vbuckets, now, self.window_bytes_max());
         let led = self.cluster.led_with_copy_at(member);
         led.for_each(|vbucket| session.set_stage(vbucket, Stage::Asked));
         self.leading.sessions.insert(id, session);
@@ -247,8 +280,12 @@ impl Leader<'_> {
             .filter(|(vbucket, stage)| *stage == Stage::Asked && !self.is_spared(session.member, *vbucket))
             .filter(|(vbucket, _)| !self.has_surveyed(session.member, *vbucket));
         let epoch = |vbucket: VBucketId| self.replica(vbucket).map(|replica| replica.epoch().0).unwrap_or_default();
-        let vbuckets: Vec<_> =
-            asked.map(|(vbucket, _)| AttachVBucket { vbucket: u32::from(vbucket.0), epoch: epoch(vbucket) }).collect();
+        let entry = |(vbucket, _): (VBucketId, Stage)| AttachVBucket {
+            vbucket: u32::from(vbucket.0),
+            epoch: epoch(vbucket),
+            kept_bytes: self.retained.kept_bytes(vbucket) as u64,
+        };
+        let vbuckets: Vec<_> = asked.map(entry).collect();
         if !vbuckets.is_empty() {
             self.leading.session_mut(id).is_asked = true;
             let attach = Attach { map_version: self.cluster.version.0, vbuckets };

@@ -16,6 +16,7 @@ use crate::follower::{InboundError, check_vbuckets, detach};
 use crate::ids::{InboundId, SessionId};
 use crate::leader::{CatchUp, IDLE_AFTER, IDLE_PERIOD, TICK};
 use crate::outbox::Outbox;
+use crate::room::{Report, Room};
 
 /// How often this shard reports skipped offsets to the nodes to which it relays messages. It skips the messages that no
 /// subscription at the other node matches. With the report, the subscribers' positions advance even when they receive
@@ -81,6 +82,10 @@ impl Shard {
             }
             to_leader::Frame::Ack(ack) => {
                 self.leading.set_full_shares(id, &ack);
+                if let Some(follower) = ack.room.map(Room::decode) {
+                    let report = Report { follower, leader: self.room() };
+                    self.leading.set_report(id, report, &self.cluster);
+                }
                 self.retainer().handle_shortage(&ack)?;
                 if self.leader().handle_ack(id, &ack)? {
                     self.admission.held.handle_ack();
@@ -168,6 +173,9 @@ impl Shard {
             to_follower::Frame::Begin(begin) => Some(self.handle_begin(id, begin, out)?),
             to_follower::Frame::Block(block) => {
                 let header = self.follower().handle_header(id, leader, &block)?;
+                if block.has_retained {
+                    self.follower().expect_values(id, leader, block.vbuckets.iter().copied(), out)?;
+                }
                 let copy = self.allocator().keep_copy(&block.messages, out);
                 Some(self.follower().store_block(id, leader, &block, header, copy, out)?)
             }
@@ -179,6 +187,7 @@ impl Shard {
             to_follower::Frame::Ping(ping) => {
                 self.handle_holes(leader, &ping.holes, out)?;
                 let has_content = !ping.holes.is_empty() || !ping.values.is_empty();
+                self.follower().expect_values(id, leader, ping.values.iter().map(|entry| entry.vbucket), out)?;
                 self.handle_values(leader, ping.values, out)?;
                 if has_content {
                     self.review_closed(out);
@@ -186,7 +195,7 @@ impl Shard {
                 Some(ping.seq)
             }
         };
-        self.follower().note_frame(id, seq);
+        self.follower().note_frame(now, id, seq);
         Ok(())
     }
 
@@ -273,7 +282,7 @@ impl Shard {
     pub fn tick_pause(&self) -> Duration {
         if !self.is_calm() {
             TICK
-        } else if self.periodic.is_idle && !self.has_traffic() && !self.leading.has_full_shares() {
+        } else if self.periodic.is_idle && !self.has_traffic() && !self.leading.has_full_follower() {
             IDLE_PERIOD
         } else {
             PING_PERIOD
@@ -284,8 +293,8 @@ impl Shard {
     /// nodes, [`Shard::tick_pause`] returns the time between two calls. `due` is the planned time of this call.
     pub fn handle_tick(&mut self, now: Timestamp, due: Timestamp, out: &mut Outbox) {
         self.handle_time(now);
-        // Only the answer to a ping shows that a share has room again.
-        if !self.is_calm() || self.has_traffic() || self.leading.has_full_shares() {
+        // Only the answer to a ping shows that a follower has room again.
+        if !self.is_calm() || self.has_traffic() || self.leading.has_full_follower() {
             self.periodic.busy_at = self.now;
         }
         let is_idle = self.now.since(self.periodic.busy_at) >= IDLE_AFTER;

@@ -42,6 +42,7 @@ impl Shard {
             }
         }
         self.cluster.update_wanted_sessions();
+        self.leading.forget_reports(&self.cluster);
         self.open_recovered(out);
         if has_changed {
             self.logs.pending.note_uneven();
@@ -52,6 +53,7 @@ impl Shard {
             self.leading.request_round();
         }
         self.release_held(out);
+        self.follower().review_promises();
         self.follower().answer_waiting(out);
         self.deliver_committed(out);
         self.relay().rewatch(out);

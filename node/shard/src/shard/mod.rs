@@ -297,7 +297,9 @@ impl Shard {
         let Self { config, delivery, memory, cluster, logs, from_leaders, stats, .. } = self;
         Follower {
             vbuckets: config.vbuckets,
-            evictable: delivery.retained().evictable(),
+            config,
+            retained: delivery.retained(),
+            group_heap_bytes: memory.group_heap_bytes,
             arenas: &mut memory.arenas,
             producers: &mut memory.producers,
             cluster,

@@ -145,6 +145,12 @@ impl Shard {
         if self.logs.writers.open(set).room() >= need {
             return Ok(());
         }
+        // No window limits the pushes while a link is missing, and the follower then gets them all at once.
+        let memory = &self.config.memory;
+        let pending_bytes = || self.logs.pending.iter().map(|sealed| sealed.block.framed.len()).sum::<usize>();
+        if memory.smaller_bytes().is_some() && pending_bytes() > memory.uncommitted_bytes_max() {
+            return Err("the memory of the smallest node is used up by messages that wait for their replicas".into());
+        }
         self.allocator().renew_arena(set, need, out)
     }
 

@@ -12,7 +12,7 @@ use super::Shard;
 use crate::chores::Chore;
 use crate::ids::{SessionId, Ticket, Waits};
 use crate::outbox::Outbox;
-use crate::shares::node_free_bytes;
+use crate::room::Room;
 use crate::store::ValueLimit;
 use crate::values::{REMOVALS_PER_REQUEST, removal};
 
@@ -26,8 +26,18 @@ impl Shard {
     /// The size to which a share may grow now.
     #[must_use]
     pub fn limit_of(&self, share: &Quota) -> usize {
-        let free_bytes = node_free_bytes(&self.config, self.delivery.retained(), self.group_usage().bytes);
-        share.bytes_max.min(share.used_bytes() + free_bytes)
+        share.bytes_max.min(share.used_bytes() + self.room().kept.free_bytes())
+    }
+
+    /// The room of this node. Takes O(shards + shares).
+    #[must_use]
+    pub fn room(&self) -> Room {
+        Room::of(&self.config, self.delivery.retained(), self.memory.group_heap_bytes)
+    }
+
+    /// The rooms of this shard's followers that may have less than this node.
+    pub fn rooms_of_followers(&self) -> impl Iterator<Item = Room> {
+        self.leading.rooms(self.room()).map(|(_, room)| room)
     }
 
     /// Frees retained values that have expired, so that other shards can use their memory. Returns when the next value

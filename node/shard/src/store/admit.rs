@@ -7,18 +7,18 @@
 use std::sync::Arc;
 
 use broky_delivery::{Quota, is_evictable, is_record};
-use broky_proto::id::{Epoch, Offset, VBucketId};
+use broky_proto::id::{Epoch, Member, Offset, VBucketId};
 use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
 use broky_proto::v1::ErrorCode;
 use broky_proto::wire::{Entry, Fields, Stored, Terms, stored_len};
 use broky_replication::Verdict;
 
 use super::{Store, Storing, ValueLimit};
-use crate::budget::GroupUsage;
 use crate::logs::block::scan;
+use crate::logs::kept::Kept;
 use crate::outcome::reason::Reason;
 use crate::outcome::{Exception, ExceptionKind};
-use crate::shares::node_free_bytes;
+use crate::room::{Fill, Room};
 
 /// The charges for an admitted message. They are due when the message is stored.
 #[derive(Default, Debug)]
@@ -48,9 +48,16 @@ impl Store<'_> {
         if !storing.push.has_retained || storing.value_limit == ValueLimit::Ignored {
             return false;
         }
-        let (memory, uncommitted, bytes) = (&self.config.memory, self.logs.uncommitted(), storing.request.len());
-        self.value_bytes() + uncommitted.value_bytes + bytes > memory.retained_bytes_max()
-            || self.group_bytes() + uncommitted.record_bytes + bytes > memory.group_bytes_max()
+        let Kept { value_bytes, record_bytes } = self.logs.uncommitted();
+        let bytes = storing.request.len();
+        let is_short = |room: Room| {
+            value_bytes + bytes > room.values.free_bytes()
+                || record_bytes + bytes > room.groups.free_bytes()
+                || value_bytes + record_bytes + bytes > room.kept.free_bytes()
+        };
+        let own = Room::of(self.config, self.retained, self.group_heap_bytes);
+        is_short(own)
+            || self.leading.rooms(own).any(|(_, room)| is_short(room))
             || self.quota_of(storing).is_some()
             || !self.retained.shares().is_empty()
     }
@@ -166,14 +173,15 @@ impl Store<'_> {
             share.iter().for_each(|share| share.note_rejection());
             return full(reason);
         }
-        if is_record(message, &fields) {
-            let (used, max) = (self.group_bytes(), self.config.memory.group_bytes_max());
-            if share.is_some() || used + self.logs.uncommitted().record_bytes + message.len() <= max {
-                return Ok(());
-            }
+        let is_record = is_record(message, &fields);
+        let is_common = share.is_none() && !gives_way;
+        let lacking = is_common.then(|| self.lacking_common(vbucket, is_record, message.len())).flatten();
+        if is_record {
+            let Some((member, Fill { used_bytes, max_bytes })) = lacking else { return Ok(()) };
             self.stats.records_full_messages += 1;
+            let node = self.note_full(member);
             return full(format!(
-                "groups use {used} of {max} bytes at this node; delete a group, reduce backlogs, or raise --memory"
+                "groups use {used_bytes} of {max_bytes} bytes at node {node}; delete a group, reduce backlogs, or raise --memory"
             ));
         }
         let quota = self.quota_of(storing).cloned();
@@ -189,10 +197,12 @@ impl Store<'_> {
         if gives_way {
             return Ok(());
         }
-        let (used, max) = (self.value_bytes(), self.config.memory.retained_bytes_max());
-        if share.is_none() && used + self.logs.uncommitted().value_bytes + message.len() > max {
+        if let Some((member, Fill { used_bytes, max_bytes })) = lacking {
             self.stats.values_full_messages += 1;
-            return full(format!("retained values use {used} of {max} bytes, and the message does not fit"));
+            let node = self.note_full(member);
+            return full(format!(
+                "retained values use {used_bytes} of {max_bytes} bytes at node {node}, and the message does not fit"
+            ));
         }
         charges.quota = quota.map(|quota| (quota, growth));
         charges.share = share.map(|share| (share, growth));
@@ -203,7 +213,7 @@ impl Store<'_> {
     ///
     /// A value from a backup is a little larger than its original. So such values may exceed the share by an eighth.
     fn lack_in(
-        &self,
+        &mut self,
         share: &Quota,
         vbucket: VBucketId,
         growth: usize,
@@ -217,11 +227,13 @@ impl Store<'_> {
             return None;
         } else if share.used_bytes() + growth > bytes_max {
             format!("is full; {CURE}")
-        } else if !is_restored && self.leading.is_share_full(share.user, vbucket) {
-            format!("is full at a node with a copy; {CURE}")
-        } else if growth > node_free_bytes(self.config, self.retained, self.group_bytes()) {
-            "is not free yet, because older data of other users fills the node; remove that, or raise --memory"
-                .to_owned()
+        } else if let Some(member) = self.leading.with_full_share(share.user, vbucket).filter(|_| !is_restored) {
+            format!("is full at node {}; {CURE}", self.cluster.name_of(member.node))
+        } else if let Some((member, _)) = self.lacking(vbucket, |room| room.kept, growth) {
+            let node = self.note_full(member);
+            format!(
+                "is not free yet, because older data of other users fills node {node}; remove that, or raise --memory"
+            )
         } else {
             return None;
         };
@@ -232,15 +244,34 @@ impl Store<'_> {
         self.retained.quotas().iter().find(|quota| quota.user == storing.push.user)
     }
 
-    /// The memory of retained values at the node, without this shard's uncommitted ones.
-    fn value_bytes(&self) -> usize {
-        self.retained.value_bytes() + self.config.memory.sum_of_others(self.config.shard).value_bytes
+    /// A node that lacks the room for `bytes` more in one part, and the fill of that part. Considers this node and the followers
+    /// that get the messages of the vbucket.
+    fn lacking(&self, vbucket: VBucketId, part: fn(&Room) -> Fill, bytes: usize) -> Option<(Member, Fill)> {
+        let own = Room::of(self.config, self.retained, self.group_heap_bytes);
+        let has_copy = |member: Member| {
+            self.cluster.assignment(vbucket).isr.contains(&member) || self.leading.is_live(member, vbucket)
+        };
+        let fills = [(self.config.me, own)].into_iter().chain(self.leading.rooms(own));
+        let mut fills = fills.map(|(member, room)| (member, part(&room))).filter(|(_, fill)| bytes > fill.free_bytes());
+        fills.find(|(member, _)| *member == self.config.me || has_copy(*member))
     }
 
-    /// The memory of groups at the node.
-    fn group_bytes(&self) -> usize {
-        let own = GroupUsage { bytes: self.retained.common_group_bytes(self.group_heap_bytes), backlogs: 0 };
-        self.config.memory.group_usage(self.config.shard, own).bytes
+    /// Like [`Store::lacking`], for a value or a record outside the shares. It needs room in its own part, and beside the other parts.
+    fn lacking_common(&self, vbucket: VBucketId, is_record: bool, bytes: usize) -> Option<(Member, Fill)> {
+        let Kept { value_bytes, record_bytes } = self.logs.uncommitted();
+        let in_part = match is_record {
+            true => self.lacking(vbucket, |room| room.groups, record_bytes + bytes),
+            false => self.lacking(vbucket, |room| room.values, value_bytes + bytes),
+        };
+        in_part.or_else(|| self.lacking(vbucket, |room| room.kept, value_bytes + record_bytes + bytes))
+    }
+
+    /// Notes that the room of a node has rejected a message. Returns the name of that node.
+    fn note_full(&mut self, member: Member) -> &str {
+        let follower = Some(member).filter(|member| *member != self.config.me);
+        self.leading.full_follower = follower.or(self.leading.full_follower);
+        self.stats.full_follower = follower.map(|member| member.node);
+        self.cluster.name_of(member.node)
     }
 }
 

@@ -64,7 +64,7 @@ pub(crate) struct Store<'a> {
     pub(crate) retained: &'a Retained,
     pub(crate) logs: &'a mut Logs,
     pub(crate) admission: &'a mut Admission,
-    pub(crate) leading: &'a Leading,
+    pub(crate) leading: &'a mut Leading,
     /// The heap that the coordinators of this worker use.
     pub(crate) group_heap_bytes: usize,
     pub(crate) stats: &'a mut ShardStats,

@@ -24,6 +24,7 @@ mod reader;
 mod room;
 mod router;
 mod saved;
+mod sizes;
 mod steps;
 mod values;
 mod wants;

@@ -123,16 +123,27 @@ impl Pair {
 
     /// Waits until the other node is in all ISRs.
     pub(crate) fn until_in_sync(&mut self) {
+        let vbuckets = self.leader.config().vbuckets.len();
+        assert!((0..1_000).any(|_| self.step_to_sync() == vbuckets), "the learner has not caught up");
+    }
+
+    /// Lets one tick pass, and applies the proposed ISRs. Returns the number of ISRs that the other node is in.
+    pub(crate) fn step_to_sync(&mut self) -> usize {
         let [leader, other] = self.members;
-        for _ in 0..1_000 {
-            self.tick();
-            let changes = std::mem::take(&mut self.outs[0].proposals.isr_changes);
-            self.apply(Command::AlterIsr { leader, changes });
-            if self.cluster.map().vbuckets().all(|(_, vbucket)| vbucket.isr.contains(&other)) {
-                return;
-            }
+        self.tick();
+        while let Some((_, chore)) = self.other.take_posts(&|| 0, &mut self.outs[1]).pop() {
+            self.other.handle_post(&|| 0, chore, &mut self.outs[1]);
         }
-        panic!("the learner has not caught up");
+        let changes = std::mem::take(&mut self.outs[0].proposals.isr_changes);
+        self.apply(Command::AlterIsr { leader, changes });
+        self.cluster.map().vbuckets().filter(|(_, vbucket)| vbucket.isr.contains(&other)).count()
+    }
+
+    /// Registers a third node, so that the cluster has more nodes than copies.
+    pub(crate) fn add_bystander(&mut self) {
+        self.cluster.register("bystander");
+        self.leader.handle_map(self.cluster.map(), &mut self.outs[0]);
+        self.other.handle_map(self.cluster.map(), &mut self.outs[1]);
     }
 
     fn apply(&mut self, command: Command) {

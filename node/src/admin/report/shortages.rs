@@ -109,6 +109,7 @@ impl Admin {
         for (cause, total) in [
             (Cause::Values, sum(|it| it.shard.values_full_messages)),
             (Cause::Groups, sum(|it| it.shard.records_full_messages)),
+            (Cause::Copies, sum(|it| it.shard.declined_copies)),
             (Cause::QueueFull, sum(|it| it.shard.backlog_full_messages)),
             (Cause::SlowReaders, sum(|it| it.delivery.eviction_gaps + it.delivery.slow_ended)),
             (Cause::MqttQueue, sum(|it| mqtt_losses(it, Loss::QueueFull))),
@@ -119,13 +120,20 @@ impl Admin {
             (Cause::OpenFiles, self.client_port.stats().refused),
         ] {
             if watch.causes.entry(cause).or_default().update(total) > 0 {
-                self.hub.shortages.note(cause);
+                let follower = matches!(cause, Cause::Values | Cause::Groups).then(|| self.full_follower(workers));
+                self.hub.shortages.note_for(cause, &follower.flatten().unwrap_or_default(), None);
             }
         }
         for quota in self.config.access.quotas().iter().filter(|quota| quota.take_rejection()) {
             self.hub.shortages.note_for(Cause::UserValues, &quota.name, None);
         }
         NodeShortages { signs: self.hub.shortages.recent(Instant::now()), evicted_after_seconds }
+    }
+
+    /// Names a follower for whose room this node rejects writes.
+    fn full_follower(&self, workers: &[Counts]) -> Option<String> {
+        let node = workers.iter().find_map(|worker| worker.shard.full_follower)?;
+        self.control.map().borrow().node(node).map(|node| format!("node {}", node.name))
     }
 
     pub(super) fn evicted_after_seconds(&self, shards: impl Iterator<Item = ShardStats>) -> Option<f64> {

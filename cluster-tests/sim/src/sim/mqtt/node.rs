@@ -65,6 +65,10 @@ impl ShardView for Crowded<'_> {
         NodeRoom { share_bytes: self.share_bytes.unwrap_or(room.share_bytes), ..room }
     }
 
+    fn tightest_room(&self) -> NodeRoom {
+        if self.share_bytes.is_some() { self.room() } else { self.shard.tightest_room() }
+    }
+
     fn lead(&self, vbucket: VBucketId) -> Option<Lead> {
         self.shard.lead(vbucket)
     }
