@@ -265,6 +265,38 @@ fn teams_keep_their_shares_in_every_case() {
 }
 
 #[test]
+fn coordinator_that_keeps_stalling_costs_no_attempt() {
+    let options = Options {
+        groups: 1,
+        shop_every_ms: 0,
+        desk_every_ms: 0,
+        mqtt_clients: 0,
+        sick_every_ms: 2_000,
+        majority_every_ms: 0,
+        push_every_ms: 50,
+        seconds: 20,
+        ..Options::small(4)
+    };
+    assert_eq!(sim::run(&options, How::default()).failure, None);
+}
+
+#[test]
+fn coordinator_rests_while_a_seek_delays_a_gap_notice() {
+    assert_eq!(sim::run(&Options::small(707_100_707), How::default()).failure, None);
+}
+
+#[test]
+fn small_node_stays_within_its_memory_in_every_case() {
+    let mut all = Coverage::default();
+    let with_hoard = |seed| Options { nodes: 3, ..Options::small(seed).with_hoard() };
+    for report in on_all_cores(0..30, |seed| sim::run(&with_hoard(seed), How::default())) {
+        assert_eq!(report.failure, None, "{}", report.options);
+        all.add(&report.coverage);
+    }
+    assert!(all.hoard.missing().is_empty(), "{}", all.hoard);
+}
+
+#[test]
 fn workers_with_many_handlers_keep_their_rules_in_every_case() {
     let mut all = Coverage::default();
     let with_crew = |seed| Options {

@@ -105,6 +105,7 @@ impl Args {
             Worlds::Mixed => Options::mixed(seed),
             Worlds::Small => Options::small(seed),
             Worlds::Large => Options::of(seed),
+            Worlds::Unequal => Options::small(seed).with_hoard(),
         };
         self.set.iter().try_for_each(|assignment| options.set(assignment)).map(|()| options)
     }
@@ -119,6 +120,8 @@ enum Worlds {
     Small,
     /// Up to 16 vbuckets and 7 shards, a heavy load, and many features.
     Large,
+    /// Small worlds with one small node, and values that outgrow it.
+    Unequal,
 }
 
 /// A judge, which decides whether a run passes.
@@ -150,6 +153,7 @@ fn main() -> ExitCode {
                 "desk_every_ms=0",
                 "crew_every_ms=0",
                 "teams_every_ms=0",
+                "hoard_every_ms=0",
                 "stop_every_ms=0",
                 "mqtt_clients=0",
             ]
@@ -210,7 +214,8 @@ fn run_seeds(jobs: usize, args: &Args) -> ExitCode {
         total.coverage.situations.lines().iter().for_each(|line| println!("{line}"));
     }
     // Changed options can rule out a situation, and large worlds reach some only rarely.
-    let is_long = total.runs >= LONG_SEEDS && args.set.is_empty() && args.worlds != Worlds::Large;
+    let is_long =
+        total.runs >= LONG_SEEDS && args.set.is_empty() && matches!(args.worlds, Worlds::Mixed | Worlds::Small);
     let missing = if is_long { total.coverage.situations.missing() } else { Vec::new() };
     missing.iter().for_each(|words| println!("FAILED coverage: no run has reached the situation {words:?}"));
     if total.failed == 0 && missing.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -99,7 +99,10 @@ impl World {
         if seed.is_multiple_of(3) {
             settings.step_jobs = 2;
         }
-        self.nodes[at].process = Some(Process::new(member, self.vbuckets, (self.shards(), spare), seed, settings));
+        let bytes = self.options.shard_bytes(at);
+        self.nodes[at].process =
+            Some(Process::new(member, self.vbuckets, (self.shards(), spare), bytes, seed, settings));
+        self.compare_sizes(at);
         self.load_shares(at);
         self.align_clock(at);
         self.note_birth(at, member);

@@ -347,6 +347,9 @@ impl World {
         if self.is_team_write(at, number) {
             return self.take_team_outcome(outcome);
         }
+        if self.is_hoard_write(at, number) {
+            return self.take_hoard_outcome(outcome);
+        }
         if let Some(read) = self.read_of(at, number) {
             return self.take_read_outcome(read, outcome);
         }

@@ -75,10 +75,11 @@ impl Process {
         member: Member,
         vbuckets: VBucketCount,
         (shards, spare): (u16, u16),
+        shard_bytes: usize,
         seed: u64,
         settings: Settings,
     ) -> Self {
-        let memory = Budget::new(Budget::SHARD_BYTES_MIN * usize::from(shards), shards).unwrap();
+        let memory = Budget::new(shard_bytes * usize::from(shards), shards).unwrap();
         // The nodes have room for one, two or three evictable values of the shop.
         let memory = memory.with_evictable_cap([400, 800, 1_200][usize::try_from(seed % 3).unwrap()]);
         let config = |shard| ShardConfig {

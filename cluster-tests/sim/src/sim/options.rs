@@ -135,6 +135,8 @@ pub struct Options {
     pub crew_fair: u64,
     /// The mean time between two steps of the teams, in milliseconds. A run has none with 0, or with other owners of records.
     pub teams_every_ms: u64,
+    /// The mean time between two steps of the hoard, in milliseconds. With 0, the run has none, and all nodes have one size.
+    pub hoard_every_ms: u64,
     /// The number of MQTT clients. With 0, the workers have no MQTT brokers.
     pub mqtt_clients: u64,
     /// The mean time between two steps of each MQTT client, in milliseconds. A client publishes at about every eighth step.
@@ -252,6 +254,7 @@ impl Options {
             crew_every_ms: 0,
             crew_fair: 0,
             teams_every_ms: 0,
+            hoard_every_ms: 0,
             mqtt_clients: 0,
             mqtt_step_ms: 100,
             mqtt_queue_bytes: 16 << 20,
@@ -336,10 +339,11 @@ impl Options {
         Duration::from_secs(self.seconds)
     }
 
-    /// Whether the workers coordinate groups, and push records.
+    /// Whether the workers coordinate groups, and the logs can have messages that no reader gets.
     pub(super) fn has_records(&self) -> bool {
         self.groups + self.shop_every_ms + self.mqtt_clients + self.desk_every_ms + self.crew_every_ms > 0
             || self.has_teams()
+            || self.hoard_every_ms > 0
     }
 
     /// Whether the desk runs. The rules of the other owners of records do not allow for its lack of memory.
@@ -417,6 +421,7 @@ impl Options {
             ("crew_every_ms", &mut self.crew_every_ms),
             ("crew_fair", &mut self.crew_fair),
             ("teams_every_ms", &mut self.teams_every_ms),
+            ("hoard_every_ms", &mut self.hoard_every_ms),
             ("mqtt_clients", &mut self.mqtt_clients),
             ("mqtt_step_ms", &mut self.mqtt_step_ms),
             ("mqtt_queue_bytes", &mut self.mqtt_queue_bytes),
@@ -471,7 +476,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 69);
+        assert_eq!(options.to_string().split(' ').count(), 70);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

@@ -49,6 +49,7 @@ const SETTINGS: [Feature; 12] = [
 impl Options {
     /// The options of a seed in the default mixture: a large world when the seed ends in 9, and otherwise a small one.
     /// A quarter of both has stalling nodes, and about a tenth each has the crew, a fair queue, the teams or a flood.
+    /// A few small worlds have the hoard.
     #[must_use]
     pub fn mixed(seed: u64) -> Self {
         let options = if seed % 10 == 9 { Self::of(seed) } else { Self::small(seed) };
@@ -64,6 +65,8 @@ impl Options {
         let options = Self { teams_every_ms: if has_teams { 50 } else { 0 }, ..options };
         let mut of_flood = Rng::stream(seed, "flood options");
         let options = if of_flood.chance(100) { options.with_flood(&mut of_flood) } else { options };
+        let has_hoard = seed % 10 != 9 && options.flood_per_mille == 0 && Rng::stream(seed, "hoard options").chance(30);
+        let options = if has_hoard { options.with_hoard() } else { options };
         let mut rng = Rng::stream(seed, "sickness options");
         if !rng.chance(250) {
             return options;

@@ -35,7 +35,7 @@ use super::worker::WorkerId;
 use super::world::{Event, World};
 
 /// A key continues with the name of its team, which is also the name of the team's queue. Readers do not get these keys.
-const KEYS: &str = "!system/team/";
+pub(super) const KEYS: &str = "!system/team/";
 const GREEDY: &str = "team-greedy";
 const MODEST: &str = "team-modest";
 const STRANGER: &str = "team-stranger";

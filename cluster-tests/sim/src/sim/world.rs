@@ -16,6 +16,7 @@ use super::desk::Desk;
 use super::faults::{Fault, Nemesis};
 use super::flood::Histories;
 use super::groups::Groups;
+use super::hoard::Hoard;
 use super::inbox::Sender;
 use super::metadata::{Metadata, WATCH};
 use super::mqtt::Mqtt;
@@ -37,6 +38,9 @@ use super::worker::{Timer, WorkerId};
 /// The virtual time at which a run starts: one day, in nanoseconds. Timestamps are unsigned, so a start at zero would
 /// leave no room for earlier times.
 const START: Timestamp = Timestamp(86_400_000_000_000);
+
+/// A run is stuck when a tenth of a second of virtual time has more events than this.
+const EVENTS_PER_TENTH_MAX: u64 = 1_000_000;
 
 /// A scheduled event. In variants that begin with `usize, u64`, these two fields identify a process. They are the index
 /// of its node, and the node's restart counter ([`World::life_of`]). Events of one worker name that worker instead.
@@ -82,6 +86,7 @@ pub(super) enum Event {
     Desk,
     Crew,
     Teams,
+    Hoard,
     /// A worker drives its MQTT broker.
     Broker(WorkerId, u64),
     /// The MQTT clients run their periodic step.
@@ -126,11 +131,14 @@ pub(super) struct World {
     pub(super) desk: Desk,
     pub(super) crew: Crew,
     pub(super) teams: Teams,
+    pub(super) hoard: Hoard,
     pub(super) mqtt: Mqtt,
     pub(super) nemesis: Nemesis,
     pub(super) checks: Checks,
     pub(super) histories: Histories,
     pub(super) rngs: Rngs,
+    /// The present tenth of a second, and its number of events.
+    pace: (u64, u64),
     pub(super) output: Output,
 }
 
@@ -177,11 +185,13 @@ impl World {
             desk: Desk::new(options),
             crew: Crew::new(seed, vbuckets, options.crew_fair > 0),
             teams: Teams::new(seed),
+            hoard: Hoard::new(seed),
             mqtt: Mqtt::new(options, how),
             nemesis: Nemesis::new(seed),
             histories: Histories::default(),
             checks: Checks::new(vbuckets),
             rngs: Rngs::new(seed),
+            pace: (0, 0),
             output: Output::new(options, how),
             options: options.clone(),
         };
@@ -195,6 +205,7 @@ impl World {
         world.step_desk();
         world.step_crew();
         world.step_teams();
+        world.step_hoard();
         world.schedule.after(WATCH, Event::Watch);
         world
     }
@@ -227,8 +238,23 @@ impl World {
     pub(super) fn run_until(&mut self, until: Timestamp) {
         while self.output.failure.is_none() && self.now() < until {
             let Some(event) = self.schedule.next() else { return };
+            self.check_pace(&event);
             self.handle(event);
         }
+    }
+
+    fn check_pace(&mut self, event: &Event) {
+        let tenth = self.now().0 / 100_000_000;
+        self.pace = (tenth, if tenth == self.pace.0 { self.pace.1 + 1 } else { 1 });
+        if self.pace.1 > EVENTS_PER_TENTH_MAX {
+            self.end_stuck("time passes", format!("100 ms have over {EVENTS_PER_TENTH_MAX} events, such as {event:?}"));
+        }
+    }
+
+    /// Fails a run that would not end, also one that continues after other broken rules.
+    pub(super) fn end_stuck(&mut self, rule: &'static str, words: String) {
+        self.output.is_ruled = true;
+        self.fail(rule, words);
     }
 
     /// Handles events while `is_wanting` returns true. Checks this condition every 100 ms of virtual time. Returns
@@ -298,6 +324,7 @@ impl World {
             Event::Desk => self.step_desk(),
             Event::Crew => self.step_crew(),
             Event::Teams => self.step_teams(),
+            Event::Hoard => self.step_hoard(),
             Event::Fleet => self.step_fleet(),
             Event::Operator(group) => self.change_group(group),
             Event::Fault(fault) => self.strike(fault),
@@ -403,6 +430,7 @@ fn facts(event: &Event) -> [u64; 4] {
         Event::Desk => [25, 0, 0, 0],
         Event::Crew => [26, 0, 0, 0],
         Event::Teams => [40, 0, 0, 0],
+        Event::Hoard => [41, 0, 0, 0],
         Event::Broker(at, life) => [23, at.code(), *life, 0],
         Event::Fleet => [24, 0, 0, 0],
         Event::Operator(group) => [21, number(*group), 0, 0],

@@ -6,6 +6,7 @@ use super::Situations;
 use crate::mqtt::MqttCoverage;
 use crate::sim::crew::CrewCoverage;
 use crate::sim::desk::DeskCoverage;
+use crate::sim::hoard::HoardCoverage;
 use crate::sim::teams::TeamCoverage;
 
 /// Counts of the events in a run.
@@ -86,6 +87,8 @@ pub struct Coverage {
     pub crew: CrewCoverage,
     /// Counts of the events of the teams.
     pub teams: TeamCoverage,
+    /// Counts of the events of the hoard.
+    pub hoard: HoardCoverage,
     /// Counts of the events of MQTT clients.
     pub mqtt: MqttCoverage,
     /// The distinct accidents and recoveries.
@@ -170,6 +173,7 @@ impl Coverage {
         self.desk.add(&other.desk);
         self.crew.add(&other.crew);
         self.teams.add(&other.teams);
+        self.hoard.add(&other.hoard);
         self.mqtt.add(&other.mqtt);
         self.situations.add(&other.situations);
     }
@@ -223,7 +227,7 @@ impl fmt::Display for Coverage {
             "{values} values, {evicted_values} evicted, {unmet} conditions failed, {reads} reads, \
              {taken} jobs taken, {loaded} saved copies loaded; "
         )?;
-        write!(f, "desk: {}; crew: {}; teams: {}; ", self.desk, self.crew, self.teams)?;
+        write!(f, "desk: {}; crew: {}; teams: {}; hoard: {}; ", self.desk, self.crew, self.teams, self.hoard)?;
         write!(f, "mqtt: {}; {} frames overtook others; ", self.mqtt, self.overtaking)?;
         let Self { power_losses, refoundings, rollbacks, new_clusters, continued, .. } = self;
         write!(f, "{power_losses} losses of power, {refoundings} re-foundings (")?;

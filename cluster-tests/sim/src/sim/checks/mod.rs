@@ -230,7 +230,8 @@ impl World {
         let sound = replicas_agree::look(self, at)
             .and_then(|()| acked_kept::look(self, at))
             .and_then(|()| committed_only::look(self, at))
-            .and_then(|()| self.look_at_evictions(at));
+            .and_then(|()| self.look_at_evictions(at))
+            .and_then(|()| self.look_at_memory(at.node));
         self.judge(sound);
     }
 

@@ -22,6 +22,7 @@ impl World {
             .or_else(|| self.unrest_of_desk())
             .or_else(|| self.crew.rules.unrest(self.metadata.map()))
             .or_else(|| self.unrest_of_mqtt())
+            .or_else(|| self.unrest_of_hoard())
     }
 
     /// Returns one reason why the cluster is not stable yet. Returns `None` when every vbucket has a leader and a full

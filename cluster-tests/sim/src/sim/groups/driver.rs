@@ -26,12 +26,16 @@ use crate::sim::world::{Event, World};
 const CHECKED_MAX: usize = 256;
 /// A turn that is later than this has waited for the end of a pause.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
+/// The same for a stall, which a coordinator may notice.
+const STALL_MIN: Duration = Duration::from_millis(45);
 /// For this time after a pause, a worker has unread input.
 const UNREAD_FOR: Duration = Duration::from_millis(20);
 /// About the memory of a message besides its payload, with its share of the records that it causes.
 const MESSAGE_OVERHEAD_BYTES: u64 = 1_000;
 /// The shortest time between two turns of a driver.
 const TURN_MIN: Duration = Duration::from_micros(10);
+/// A coordinator *spins* when it asks for so many turns in a row without a pause. Its steps of bulk work need far fewer.
+const HURRIED_TURNS_MAX: u32 = 10_000;
 
 /// The coordinator of a worker, with its calls.
 pub(in crate::sim) struct Driver {
@@ -48,8 +52,12 @@ pub(in crate::sim) struct Driver {
     views: BTreeMap<usize, View>,
     /// When the driver runs next.
     turn_at: Option<Timestamp>,
-    /// When the latest pause has ended.
-    resumed_at: Timestamp,
+    /// Until this time, the input of the latest pause counts as unread.
+    unread_until: Timestamp,
+    /// When the latest stall or pause has ended.
+    late_at: Timestamp,
+    /// The turns in a row after which the next one was due at once.
+    hurried_turns: u32,
 }
 
 impl Driver {
@@ -62,7 +70,9 @@ impl Driver {
             ends: Vec::new(),
             views: BTreeMap::new(),
             turn_at: None,
-            resumed_at: Timestamp::default(),
+            unread_until: Timestamp::default(),
+            late_at: Timestamp::default(),
+            hurried_turns: 0,
         }
     }
 }
@@ -87,13 +97,16 @@ impl World {
     /// Passes the waiting outcomes and deliveries to a coordinator, and fires its timeout.
     pub(in crate::sim) fn coordinate(&mut self, at: WorkerId) {
         let now = self.now();
-        let may_keep_stalling = self.options.sick_every_ms > 0;
         let driver = &mut self.worker_mut(at).groups;
         // When `give_turn` moves a turn to an earlier time, the old event stays in the schedule.
         let Some(due) = driver.turn_at.take_if(|turn| *turn <= now) else { return };
-        // After eight late turns in a row, a coordinator counts as slow, and lets deadlines expire.
-        if now.since(due) >= PAUSE_MIN && !may_keep_stalling {
-            driver.resumed_at = now;
+        if now.since(due) >= PAUSE_MIN {
+            // A coordinator that hardly runs between its stalls must let deadlines expire in the time that it has.
+            let has_hardly_run = due.since(driver.late_at) < 3 * UNREAD_FOR;
+            driver.unread_until = now.plus(if has_hardly_run { TURN_MIN } else { UNREAD_FOR });
+        }
+        if now.since(due) >= STALL_MIN {
+            driver.late_at = now;
         }
         let pushed = std::mem::take(&mut driver.pushed);
         let mut wanted = self.worker(at).records.wanted();
@@ -108,6 +121,21 @@ impl World {
         self.tell(at, Coordinator::handle_timeout);
         if self.output.is_ruled {
             self.worker(at).groups.coordinator.check_invariants(CHECKED_MAX);
+        }
+        self.check_spin(at);
+    }
+
+    /// A real coordinator that always has a timeout due takes a whole core.
+    fn check_spin(&mut self, at: WorkerId) {
+        let now = self.clock(at);
+        let driver = &mut self.worker_mut(at).groups;
+        let is_hurried = driver.coordinator.next_timeout().is_some_and(|next| next.since(now) < TURN_MIN);
+        driver.hurried_turns = if is_hurried { driver.hurried_turns + 1 } else { 0 };
+        if driver.hurried_turns > HURRIED_TURNS_MAX {
+            self.end_stuck(
+                "no spin",
+                format!("the coordinator of {at} takes {HURRIED_TURNS_MAX} turns without a pause"),
+            );
         }
     }
 
@@ -133,10 +161,10 @@ impl World {
         let traffic_bytes = self.checks.coverage.acked * (self.options.payload_bytes + MESSAGE_OVERHEAD_BYTES);
         let process = self.nodes[at.node].process.as_mut().unwrap();
         let worker = &mut process.workers[usize::from(at.shard)];
-        let Driver { coordinator, views, resumed_at, .. } = &mut worker.groups;
+        let Driver { coordinator, views, unread_until, .. } = &mut worker.groups;
         let (checks, specs, map) = (&mut self.checks, &mut self.groups.all, self.metadata.map());
         let (trace, time) = (&mut self.output.trace, self.schedule.now());
-        let has_just_resumed = time.since(*resumed_at) < UNREAD_FOR;
+        let has_just_resumed = time < *unread_until;
         let observer = Observer {
             has_just_resumed,
             shop: &mut self.shop,
