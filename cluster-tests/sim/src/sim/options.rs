@@ -362,7 +362,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 69] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 70] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -476,7 +476,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 70);
+        assert_eq!(options.to_string().split(' ').count(), 71);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }
