@@ -141,6 +141,10 @@ pub enum Bug {
     InheritAcrossSplit,
     /// The kept side of a split stays below the numbers of the other sides.
     KeepLowNumbers,
+    /// A process begins the cluster clock by its own wall clock, without a vote.
+    FollowOwnClock,
+    /// A start discards the stale copies of a file that is more than an hour old, even the last ones.
+    DiscardOldSave,
 }
 
 /// The bug was not planted, because only builds with debug assertions contain the deliberate bugs.
@@ -149,8 +153,8 @@ pub enum Bug {
 pub struct NotInThisBuild;
 
 impl Bug {
-    /// The bugs that the simulation of the control plane can plant: one for each of its rules, and two for the end of a split.
-    pub const OF_CONTROL: [Self; 8] = [
+    /// The bugs that the simulation of the control plane can plant.
+    pub const OF_CONTROL: [Self; 10] = [
         Self::TrustSurvivors,
         Self::SameNumbers,
         Self::NameProvesEnd,
@@ -159,6 +163,8 @@ impl Bug {
         Self::KeepRevertedLog,
         Self::InheritAcrossSplit,
         Self::KeepLowNumbers,
+        Self::FollowOwnClock,
+        Self::DiscardOldSave,
     ];
 
     /// Every bug that the simulator of the data plane can plant.
@@ -283,6 +289,8 @@ impl Bug {
             Self::KeepRevertedLog => "keep-reverted-log",
             Self::InheritAcrossSplit => "inherit-across-split",
             Self::KeepLowNumbers => "keep-low-numbers",
+            Self::FollowOwnClock => "follow-own-clock",
+            Self::DiscardOldSave => "discard-old-save",
         }
     }
 

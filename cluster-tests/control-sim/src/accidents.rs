@@ -8,12 +8,14 @@ use rand::Rng as _;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
 use crate::network::Cut;
-use crate::operator::{install_elsewhere, say_gone};
-use crate::rules::Outcome;
+use crate::operator::{install_elsewhere, name_lost_machines, say_gone};
+use crate::rules::{Outcome, Violation};
 use crate::shape::Joins;
 use crate::world::{Deployment, World};
 
 const ACCIDENTS: usize = 10;
+/// Accidents install no further nodes beside this many.
+const SEATS_MAX: usize = 6;
 /// The log lines that mark the steps of a founding.
 pub(crate) const FOUNDING: [&str; 3] = ["founding", "founded", "a survivor founds the next generation"];
 
@@ -25,6 +27,8 @@ pub(crate) enum Accident {
     RestartAll,
     /// Some or all nodes save their copies, and restart.
     PlannedStop,
+    /// All nodes stop for hours, one after the other. Some may crash, start late, or never return.
+    LongStop,
     /// A process dies, and stays down until a repair.
     Kill,
     /// The same, without closing its connections.
@@ -42,24 +46,34 @@ pub(crate) enum Accident {
     OldFolder,
     /// A second process starts under a node's name, on another machine.
     Namesake,
+    /// During a partition, namesakes of the majority's nodes start beside the minority.
+    Replacement,
     /// A machine is gone for good.
     MachineLost,
     /// A new node joins.
     Growth,
+    /// A new node joins while one is cut off. Then only these two survive, and do not reach each other.
+    UnseenGrowth,
     /// A node of another deployment gets the address of a dead node.
     Staging,
     /// During a partition, an operator wrongly says that the machines on the other side are gone.
     FalseWord,
+    /// After such a word, the other side loses its majority, and the network heals.
+    SideLosesMajority,
+    /// After such a word, a node saves its copies, loses its control log, and reaches the other side.
+    ChangeOfSides,
     /// Nodes restart with a release of a higher feature level, or with the former one.
     Release,
 }
 
 impl Accident {
-    /// All but [`Self::LoseMajority`], which each run has.
-    pub(crate) const ALL: [Self; 18] = [
+    /// All but [`Self::LoseMajority`], which each run has. The one with the most variants counts twice.
+    pub(crate) const ALL: [Self; 24] = [
         Self::Restart,
         Self::RestartAll,
         Self::PlannedStop,
+        Self::LongStop,
+        Self::LongStop,
         Self::Kill,
         Self::PowerOff,
         Self::Pause,
@@ -70,26 +84,28 @@ impl Accident {
         Self::DuringFounding,
         Self::OldFolder,
         Self::Namesake,
+        Self::Replacement,
         Self::MachineLost,
         Self::Growth,
+        Self::UnseenGrowth,
         Self::Staging,
         Self::FalseWord,
+        Self::SideLosesMajority,
+        Self::ChangeOfSides,
         Self::Release,
     ];
 
     pub(crate) fn needs_folders(self) -> bool {
-        matches!(self, Self::OldFolder | Self::PlannedStop)
+        matches!(self, Self::OldFolder | Self::PlannedStop | Self::LongStop | Self::ChangeOfSides)
     }
 
     /// Whether the accident is about the addresses of machines, which pods do not keep.
     pub(crate) fn needs_machines(self) -> bool {
-        matches!(self, Self::Namesake | Self::MachineLost | Self::Staging)
+        matches!(self, Self::Namesake | Self::Replacement | Self::MachineLost | Self::UnseenGrowth | Self::Staging)
     }
 }
 
 pub(crate) fn suffer(world: &mut World) -> Outcome {
-    // With these, silence or a refusal can outlast the wait for a survivor.
-    world.ledger.may_fork |= world.shape.expect < world.shape.nodes;
     for _ in 0..ACCIDENTS {
         let accident = *world.shape.accidents.choose(&mut world.rng).unwrap();
         world.say(&format!("accident: {accident:?}"));
@@ -97,6 +113,9 @@ pub(crate) fn suffer(world: &mut World) -> Outcome {
         strike(world, accident)?;
         if world.seats.iter().any(|seat| seat.deployment == Deployment::Staging) {
             break;
+        }
+        if world.rng.random_ratio(1, 4) {
+            world.step_wrong_clock();
         }
         let calm = random_time(world, 4_000);
         world.until(calm, World::is_whole)?;
@@ -122,6 +141,7 @@ fn strike(world: &mut World, accident: Accident) -> Outcome {
             stopped.iter().for_each(|at| world.stop_and_save(*at));
             restart(world, stopped)?;
         }
+        Accident::LongStop => stop_for_long(world, &seats)?,
         Accident::Kill => world.kill(victim),
         Accident::PowerOff => power_off(world, victim),
         Accident::Pause => {
@@ -143,23 +163,25 @@ fn strike(world: &mut World, accident: Accident) -> Outcome {
             restore_old_folder(world, victim, meanwhile, then)?;
         }
         Accident::Namesake => {
-            world.ledger.may_fork = true;
             let at = install_elsewhere(world, &world.seats[victim].config.name.clone());
             world.start(at)?;
         }
-        Accident::MachineLost => {
-            world.ledger.may_fork = true;
-            power_off(world, victim);
-            world.seats[victim].is_retired = true;
-        }
-        Accident::Growth if seats.len() < 6 => {
-            world.ledger.may_fork = true;
-            let at = install_elsewhere(world, &format!("g{}", world.seats.len()));
-            world.seats[at].config.expect = None;
+        Accident::Replacement if seats.len() < SEATS_MAX => replace_behind_a_cut(world, few, most)?,
+        Accident::MachineLost => lose_machine(world, victim),
+        Accident::Growth if seats.len() < SEATS_MAX => {
+            let at = install_new_node(world);
             world.start(at)?;
         }
+        Accident::UnseenGrowth if seats.len() < SEATS_MAX => grow_unseen(world, victim, &seats[1..])?,
         Accident::Staging if world.until(Duration::from_secs(5), World::is_whole)? => install_staging(world, victim)?,
         Accident::FalseWord => give_false_word(world, few, most)?,
+        Accident::SideLosesMajority if recover(world)? => {
+            give_false_word(world, few, most)?;
+            most.iter().skip(1).for_each(|at| world.kill(*at));
+            world.heal();
+            world.pass(Duration::from_secs(5))?;
+        }
+        Accident::ChangeOfSides if recover(world)? => change_sides(world)?,
         Accident::Release => {
             let is_upgrade = world.rng.random_ratio(2, 3);
             for at in if is_upgrade { &seats[..] } else { few } {
@@ -169,9 +191,21 @@ fn strike(world: &mut World, accident: Accident) -> Outcome {
                 world.until(Duration::from_secs(1), World::is_whole)?;
             }
         }
-        Accident::Growth | Accident::Staging => {}
+        Accident::Replacement
+        | Accident::Growth
+        | Accident::UnseenGrowth
+        | Accident::Staging
+        | Accident::SideLosesMajority
+        | Accident::ChangeOfSides => {}
     }
     Ok(())
+}
+
+/// Repairs the network, and starts all nodes. Returns whether the cluster becomes whole.
+fn recover(world: &mut World) -> Result<bool, Violation> {
+    world.heal();
+    world.production().into_iter().try_for_each(|at| world.start(at))?;
+    world.until(Duration::from_secs(5), World::is_whole)
 }
 
 fn random_time(world: &mut World, max_ms: u64) -> Duration {
@@ -181,6 +215,95 @@ fn random_time(world: &mut World, max_ms: u64) -> Duration {
 fn power_off(world: &mut World, at: usize) {
     world.network.cut_power(world.seats[at].machine);
     world.kill(at);
+}
+
+pub(crate) fn lose_machine(world: &mut World, at: usize) {
+    power_off(world, at);
+    world.seats[at].is_retired = true;
+}
+
+fn install_new_node(world: &mut World) -> usize {
+    let at = install_elsewhere(world, &format!("g{}", world.seats.len()));
+    world.seats[at].config.expect = None;
+    at
+}
+
+fn stop_for_long(world: &mut World, seats: &[usize]) -> Outcome {
+    let time = Duration::from_mins(*[0, 90, 180, 3_000].choose(&mut world.rng).unwrap());
+    let variant = world.rng.random_range(0..4);
+    if variant == 0 {
+        return if recover(world)? { stop_all_and_return(world, seats, time) } else { Ok(()) };
+    }
+    for at in seats {
+        if world.rng.random_ratio(1, 5) {
+            world.kill(*at)
+        } else {
+            world.stop_and_save(*at)
+        }
+        let pause = random_time(world, 1_000);
+        world.pass(pause)?;
+    }
+    world.production().into_iter().for_each(|at| world.kill(at));
+    world.sleep(time);
+    let mut seats = seats.to_vec();
+    seats.shuffle(&mut world.rng);
+    let (early, late) = seats.split_at(world.rng.random_range(1..=seats.len()));
+    if variant == 1 && !world.shape.has_pods {
+        late.iter().for_each(|at| lose_machine(world, *at));
+        restart(world, early)?;
+        world.pass(Duration::from_secs(5))?;
+        name_lost_machines(world);
+        return world.pass(Duration::from_secs(3));
+    }
+    restart(world, early)?;
+    let wait = random_time(world, 16_000);
+    world.until(wait, World::is_whole)?;
+    restart(world, late)
+}
+
+/// All nodes of a whole cluster save their copies, and start together after `time`.
+pub(crate) fn stop_all_and_return(world: &mut World, seats: &[usize], time: Duration) -> Outcome {
+    let before = world.clock_before_stop();
+    seats.iter().for_each(|at| world.stop_and_save(*at));
+    world.sleep(time);
+    restart(world, seats)?;
+    if world.until(Duration::from_secs(8), World::is_whole)? { world.check_clock_after_stop(before) } else { Ok(()) }
+}
+
+/// An orchestrator that reaches only `few` starts the nodes of `most` anew, on other machines.
+pub(crate) fn replace_behind_a_cut(world: &mut World, few: &[usize], most: &[usize]) -> Outcome {
+    let install = |at: &usize| install_elsewhere(world, &world.seats[*at].config.name.clone());
+    let namesakes: Vec<usize> = most.iter().map(install).collect();
+    world.cut(&[few, &namesakes].concat(), most, Cut::Drop);
+    world.pass(Duration::from_secs(4))?;
+    namesakes.into_iter().try_for_each(|at| world.start(at))?;
+    world.pass(Duration::from_secs(8))
+}
+
+/// The cluster grows while the node `away` is cut off. Then the `others` restart, and reach only that node.
+pub(crate) fn grow_unseen(world: &mut World, away: usize, others: &[usize]) -> Outcome {
+    let late = install_new_node(world);
+    world.cut(&[away], &[others, &[late]].concat(), Cut::Drop);
+    world.pass(Duration::from_secs(3))?;
+    world.start(late)?;
+    world.pass(Duration::from_secs(6))?;
+    world.heal();
+    world.cut(&[late], &[others, &[away]].concat(), Cut::Drop);
+    lose(world, others)?;
+    world.pass(Duration::from_secs(6))
+}
+
+/// A vbucket's leader in a whole cluster continues alone. An operator stops it, and deletes only its control log.
+pub(crate) fn change_sides(world: &mut World) -> Outcome {
+    let leader = world.processes().next().unwrap().map().vbuckets().next().unwrap().1.leader;
+    let (alone, others): (Vec<usize>, Vec<usize>) =
+        world.production().into_iter().partition(|at| world.process(*at).unwrap().me() == leader);
+    give_false_word(world, &alone, &others)?;
+    for at in &alone {
+        world.stop_and_save(*at);
+        world.delete_control_log(*at);
+    }
+    recover(world).map(drop)
 }
 
 /// Kills these processes, and starts them one after the other.
@@ -210,7 +333,6 @@ pub(crate) fn lose(world: &mut World, seats: &[usize]) -> Outcome {
 
 pub(crate) fn give_false_word(world: &mut World, few: &[usize], most: &[usize]) -> Outcome {
     let Some(&asked) = few.first() else { return Ok(()) };
-    world.ledger.may_fork = true;
     world.cut(few, most, Cut::Drop);
     world.pass(Duration::from_secs(6))?;
     most.iter().for_each(|at| say_gone(world, asked, &world.seats[*at].config.name.clone()));
@@ -251,13 +373,16 @@ pub(crate) fn restore_old_folder(world: &mut World, at: usize, meanwhile: &[usiz
         return Ok(());
     }
     copy_folder(&folder, &copy);
+    let generation = world.process(at).map(|process| process.map().ancestry().id());
     if meanwhile.is_empty() {
         restart(world, &[at])?
     } else {
         lose(world, meanwhile)?
     }
     if settle(world)? {
-        world.ledger.may_fork |= !lost.is_empty();
+        if let Some(generation) = generation.filter(|_| !lost.is_empty()) {
+            world.ledger.forks.note_misled(generation);
+        }
         lost.iter().chain([&at]).for_each(|at| world.wipe(*at));
         copy_folder(&copy, &folder);
         world.say("a directory goes back");

@@ -6,7 +6,11 @@ use broky_ring::level::Level;
 use broky_ring::member::Copies;
 
 use crate::Report;
-use crate::accidents::{give_false_word, install_staging, keep_stalling, lose, restart, restore_old_folder};
+use crate::accidents::{
+    change_sides, give_false_word, grow_unseen, install_staging, keep_stalling, lose, lose_machine,
+    replace_behind_a_cut, restart, restore_old_folder, stop_all_and_return,
+};
+use crate::clocks::WallClocks;
 use crate::network::Cut;
 use crate::operator::{install_elsewhere, restore};
 use crate::rules::{Outcome, Rule, require};
@@ -26,7 +30,7 @@ pub struct Case {
 pub const ALL: &[Case] = &[
     Case { name: "firewall", shape: three, script: majority_continues_behind_a_firewall_and_dies },
     Case { name: "staging", shape: three, script: |world| install_staging(world, 2) },
-    Case { name: "namesakes", shape: three, script: names_are_reused_during_a_partition },
+    Case { name: "namesakes", shape: three, script: |world| replace_behind_a_cut(world, &[0], &[1, 2]) },
     Case { name: "namesakes-meet", shape: three, script: namesakes_reach_the_majority_at_once },
     Case { name: "founder-cut-off", shape: three, script: founder_is_cut_off },
     Case {
@@ -35,7 +39,7 @@ pub const ALL: &[Case] = &[
         script: majority_restarts_during_a_pause,
     },
     Case { name: "two-founders", shape: with_folders, script: two_founders_have_one_ancestor },
-    Case { name: "stale-founder", shape: three, script: founder_does_not_know_the_newest_nodes },
+    Case { name: "stale-founder", shape: three, script: |world| grow_unseen(world, 0, &[1, 2]) },
     Case {
         name: "old-folder",
         shape: with_folders,
@@ -43,7 +47,7 @@ pub const ALL: &[Case] = &[
     },
     Case { name: "first-node", shape: three, script: first_node_restarts_alone },
     Case { name: "false-word", shape: three, script: operator_is_wrong },
-    Case { name: "saved-side", shape: with_folders, script: node_changes_sides_with_its_saved_file },
+    Case { name: "saved-side", shape: || Shape { copies: Copies::of(1), ..with_folders() }, script: change_sides },
     Case { name: "late-survivor", shape: || Shape { expect: 2, ..three() }, script: survivor_outsleeps_the_wait },
     Case {
         name: "late-pod",
@@ -66,6 +70,9 @@ pub const ALL: &[Case] = &[
     Case { name: "founders-die", shape: || Shape::plain(5), script: founders_die },
     Case { name: "sick-leader", shape: three, script: raft_leader_keeps_stalling },
     Case { name: "sick-voter", shape: || Shape::plain(5), script: raft_leader_dies_beside_a_stalling_voter },
+    Case { name: "wrong-clock", shape: with_a_wrong_clock, script: all_restart_several_times },
+    Case { name: "late-clock", shape: with_a_wrong_clock, script: third_node_starts_after_the_vote },
+    Case { name: "last-machine", shape: with_folders, script: only_the_last_machine_returns },
 ];
 
 impl Case {
@@ -88,6 +95,10 @@ fn with_folders() -> Shape {
 
 fn quick_to_evict(nodes: usize) -> Shape {
     Shape { dead_after: seconds(1), ..Shape::plain(nodes) }
+}
+
+fn with_a_wrong_clock() -> Shape {
+    Shape { clocks: WallClocks::OneWrong(0), ..with_folders() }
 }
 
 fn seconds(count: u64) -> Duration {
@@ -146,20 +157,12 @@ fn raft_leader_dies_beside_a_stalling_voter(world: &mut World) -> Outcome {
     require(is_fenced, Rule::Returns, || format!("{name:?} counts as alive a second after its death"))
 }
 
-fn names_are_reused_during_a_partition(world: &mut World) -> Outcome {
-    let namesakes = ["n1", "n2"].map(|name| install_elsewhere(world, name));
-    world.cut(&[0, namesakes[0], namesakes[1]], &[1, 2], Cut::Drop);
-    world.pass(seconds(4))?;
-    namesakes.into_iter().try_for_each(|at| world.start(at))?;
-    world.pass(seconds(8))
-}
-
 fn namesakes_reach_the_majority_at_once(world: &mut World) -> Outcome {
     let lineages = |world: &World| -> Vec<_> {
         world.process(0).unwrap().map().vbuckets().map(|(_, vbucket)| vbucket.lineage).collect()
     };
     let before = lineages(world);
-    names_are_reused_during_a_partition(world)?;
+    replace_behind_a_cut(world, &[0], &[1, 2])?;
     restore(world)?;
     require(lineages(world) == before, Rule::KeepsLastCopy, || "namesakes have replaced all copies".to_owned())
 }
@@ -183,23 +186,8 @@ fn two_founders_have_one_ancestor(world: &mut World) -> Outcome {
     restore_old_folder(world, 0, &[1, 2], &[1, 2])
 }
 
-/// The cluster grows while one node is cut off. Then the other first nodes restart, and reach only that node.
-fn founder_does_not_know_the_newest_nodes(world: &mut World) -> Outcome {
-    world.ledger.may_fork = true;
-    let late = install_elsewhere(world, "late");
-    world.cut(&[0], &[1, 2, late], Cut::Drop);
-    world.pass(seconds(3))?;
-    world.start(late)?;
-    world.pass(seconds(6))?;
-    world.heal();
-    world.cut(&[late], &[0, 1, 2], Cut::Drop);
-    lose(world, &[1, 2])?;
-    world.pass(seconds(6))
-}
-
 /// The first node has no `--join`, as after growing from one node. It restarts, and founds a second cluster.
 fn first_node_restarts_alone(world: &mut World) -> Outcome {
-    world.ledger.may_fork = true;
     let join = std::mem::take(&mut world.seats[0].config.join);
     world.seats[0].config.expect = None;
     restart(world, &[0])?;
@@ -213,21 +201,7 @@ fn operator_is_wrong(world: &mut World) -> Outcome {
     await_split(world)
 }
 
-/// The node with a vbucket's only copy continues alone. An operator stops it, and deletes only its control log.
-fn node_changes_sides_with_its_saved_file(world: &mut World) -> Outcome {
-    world.seats.iter_mut().for_each(|seat| seat.config.copies = Copies::of(1));
-    lose(world, &world.production())?;
-    world.form()?;
-    let leader = world.process(0).unwrap().map().vbuckets().next().unwrap().1.leader;
-    let alone = world.processes().position(|process| process.me() == leader).unwrap();
-    give_false_word(world, &[alone], &all_but(world, alone))?;
-    world.stop_and_save(alone);
-    std::fs::remove_dir_all(world.seats[alone].config.data_dir.as_ref().unwrap()).unwrap();
-    Ok(())
-}
-
 fn survivor_outsleeps_the_wait(world: &mut World) -> Outcome {
-    world.ledger.may_fork = true;
     world.pause(0, seconds(40));
     lose(world, &[1, 2])?;
     world.pass(seconds(40))?;
@@ -236,7 +210,6 @@ fn survivor_outsleeps_the_wait(world: &mut World) -> Outcome {
 
 /// The cluster has grown to twice its `--expect`.
 fn each_half_founds_a_cluster(world: &mut World) -> Outcome {
-    world.ledger.may_fork = true;
     world.seats.iter_mut().for_each(|seat| seat.config.expect = Some(2));
     world.cut(&[0, 1], &[2, 3], Cut::Reset);
     lose(world, &world.production())?;
@@ -282,11 +255,7 @@ fn all_restart_and_one_may_found(world: &mut World) -> Outcome {
 }
 
 fn machines_are_lost(world: &mut World) -> Outcome {
-    for at in [1, 2] {
-        world.network.cut_power(world.seats[at].machine);
-        world.kill(at);
-        world.seats[at].is_retired = true;
-    }
+    [1, 2].into_iter().for_each(|at| lose_machine(world, at));
     Ok(())
 }
 
@@ -354,6 +323,35 @@ fn node_is_stopped_until_it_has_left(world: &mut World) -> Outcome {
     Ok(())
 }
 
+/// The wrong wall clock changes at each start.
+fn all_restart_several_times(world: &mut World) -> Outcome {
+    [0, 3, 0].into_iter().try_for_each(|hours| {
+        stop_all_and_return(world, &[0, 1, 2], Duration::from_hours(hours))?;
+        restore(world)
+    })
+}
+
+/// Two nodes disagree on the length of a stop, and give leases before the third one starts.
+fn third_node_starts_after_the_vote(world: &mut World) -> Outcome {
+    world.stop_and_save(2);
+    world.pass(seconds(3))?;
+    [0, 1].into_iter().for_each(|at| world.stop_and_save(at));
+    world.sleep(Duration::from_hours(3));
+    restart(world, &[0, 1])?;
+    world.process(0).unwrap().set_wall_clock(Duration::ZERO);
+    let serves = world.until(seconds(20), |world| world.processes().any(|it| it.copies.lead_ns.is_some()))?;
+    require(serves, Rule::Returns, || "two of three nodes do not serve".to_owned())?;
+    restore(world)?;
+    world.pass(seconds(2))
+}
+
+fn only_the_last_machine_returns(world: &mut World) -> Outcome {
+    [0, 1, 2].into_iter().for_each(|at| world.stop_and_save(at));
+    world.sleep(Duration::from_hours(2));
+    [0, 1].into_iter().for_each(|at| lose_machine(world, at));
+    world.start(2)
+}
+
 /// Three of five founders die when they have promised.
 fn founders_die(world: &mut World) -> Outcome {
     lose(world, &world.production())?;
@@ -410,5 +408,8 @@ mod tests {
         promise_ends_when_its_founding_has_no_majority: "founders-die",
         stalling_raft_leader_steps_aside_and_returns: "sick-leader",
         failover_does_not_wait_for_a_voter_that_is_aside: "sick-voter",
+        one_wrong_clock_does_not_measure_a_stop: "wrong-clock",
+        late_vote_ends_no_lease: "late-clock",
+        last_machine_loads_its_file_after_hours: "last-machine",
     }
 }

@@ -25,6 +25,13 @@ pub(crate) struct Line {
     pub(crate) fields: String,
 }
 
+impl Line {
+    /// The value of a field, up to its first space.
+    pub(crate) fn field(&self, name: &str) -> &str {
+        self.fields.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix('=')).unwrap()
+    }
+}
+
 thread_local! {
     static SPEAKER: RefCell<String> = const { RefCell::new(String::new()) };
     static PANICKED: Rc<Notify> = Rc::default();

@@ -13,6 +13,8 @@
 
 mod accidents;
 pub mod cases;
+mod clocks;
+mod forks;
 mod journal;
 mod load;
 mod network;

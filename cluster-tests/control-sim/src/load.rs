@@ -26,6 +26,8 @@ pub(crate) struct Copies {
     proposals: BTreeMap<VBucketId, Proposal>,
     /// The map at the latest tick, once the process is registered.
     pub(crate) map: Option<Arc<ClusterMap>>,
+    /// The [lead](crate::clocks) of the cluster clock when the process has first confirmed a write.
+    pub(crate) lead_ns: Option<i64>,
 }
 
 /// A copy of a vbucket.
@@ -86,6 +88,9 @@ impl World {
         let proposed = self.propose_isr(at, map, id, followers.keys().copied().collect());
         if !vbucket.is_frozen() && vbucket.isr.iter().chain(&proposed).all(|member| followers.contains_key(member)) {
             let write = self.confirm(at, map, id, base..log.end, &log.writes)?;
+            if self.copies(at).lead_ns.is_none() {
+                self.copies(at).lead_ns = Some(self.lead_ns(self.process(at).unwrap()));
+            }
             log.writes.push(write);
             log.end = log.end.plus(1);
         }

@@ -42,6 +42,8 @@ struct State {
     rng: SmallRng,
     delay_max: Duration,
     cuts: BTreeMap<(Machine, Machine), Cut>,
+    /// The latest time at which a cut has reset connections.
+    latest_firewall: Option<Duration>,
     without_power: BTreeSet<Machine>,
     ports: BTreeMap<Machine, mpsc::UnboundedSender<Connection>>,
     names: BTreeMap<String, Machine>,
@@ -93,6 +95,7 @@ impl Network {
             rng: SmallRng::seed_from_u64(seed),
             delay_max,
             cuts: BTreeMap::new(),
+            latest_firewall: None,
             without_power: BTreeSet::new(),
             ports: BTreeMap::new(),
             names: BTreeMap::new(),
@@ -131,6 +134,10 @@ impl Network {
 
     pub(crate) fn heal(&self) {
         self.state().cuts.clear();
+    }
+
+    pub(crate) fn latest_firewall(&self) -> Option<Duration> {
+        self.state().latest_firewall
     }
 
     pub(crate) fn connects(&self, one: Machine, other: Machine) -> bool {
@@ -174,6 +181,9 @@ impl Network {
         let mut state = self.state();
         std::mem::take(&mut state.closing).into_iter().for_each(|(end, is_silent)| state.close(end, is_silent));
         state.now = now;
+        if state.cuts.values().any(|cut| *cut == Cut::Reset) {
+            state.latest_firewall = Some(now);
+        }
         for end in state.sending.clone() {
             state.deliver(end);
         }

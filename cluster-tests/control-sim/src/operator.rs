@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use rand::seq::IndexedRandom as _;
 
+use crate::forks::Generation;
 use crate::process::Process;
 use crate::rules::{Outcome, Rule, Violation, require};
 use crate::world::{Deployment, World};
@@ -56,7 +57,9 @@ fn resolve_split(world: &mut World) -> Result<bool, Violation> {
         // The status warns of another deployment with a node's name and address. The report ends when that node runs elsewhere.
         return Ok(false);
     }
-    require(world.ledger.may_fork, Rule::OneCluster, || format!("a split: {sides:?}"))?;
+    let generations: Vec<_> = sides.iter().map(|side| Generation(side.generation.clone())).collect();
+    let is_earned = |one| generations.iter().any(|other| world.ledger.forks.allows(one, other));
+    require(generations.iter().all(is_earned), Rule::OneCluster, || format!("a split: {sides:?}"))?;
     let kept = sides.iter().max_by_key(|side| (side.has_leader, side.nodes.len())).unwrap().generation.clone();
     world.say(&format!("the operator keeps {kept}"));
     world.reach(format!(
@@ -105,7 +108,7 @@ fn correct_joins(world: &mut World) -> Outcome {
 }
 
 /// Says `broky gone` for each awaited node whose process is certainly gone from its address.
-fn name_lost_machines(world: &mut World) {
+pub(crate) fn name_lost_machines(world: &mut World) {
     for at in world.production() {
         let Some(status) = world.process(at).filter(|process| !process.is_paused()).map(Process::status) else {
             continue;
@@ -121,7 +124,13 @@ fn name_lost_machines(world: &mut World) {
 }
 
 pub(crate) fn say_gone(world: &mut World, at: usize, name: &str) {
-    let _ = world.process(at).map(|process| process.inside(|control| control.note_gone(name)));
+    let Some(process) = world.process(at) else { return };
+    let map = process.map();
+    let is_taken = process.inside(|control| control.note_gone(name)).is_ok();
+    let mut seats = world.production().into_iter().map(|at| &world.seats[at]);
+    if is_taken && seats.any(|seat| seat.config.name == name && seat.cluster() == Some(map.cluster())) {
+        world.ledger.forks.note_misled(map.ancestry().id());
+    }
 }
 
 /// The nodes that a status asks for.

@@ -1,6 +1,6 @@
 //! One process: the real control plane on a runtime of its own. Dropping it is a `kill -9`.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -14,11 +14,14 @@ use broky_control::{BoxFuture, ClusterStatus, Control, ControlConfig, ControlErr
 use broky_proto::id::Member;
 use broky_ring::command::Command;
 use broky_ring::map::ClusterMap;
+use broky_ring::member::BootId;
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 use tokio::runtime::{Builder, Runtime};
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::clocks::nanos;
 use crate::journal;
 use crate::load::Copies;
 use crate::network::{Machine, Network};
@@ -31,6 +34,10 @@ pub(crate) struct Process {
     pub(crate) started: Duration,
     pub(crate) paused_until: Duration,
     pub(crate) copies: Copies,
+    /// The process that the node had before this one. Set at the registration.
+    pub(crate) previous: Option<BootId>,
+    /// Gets the cluster clock, from the registration on.
+    aligning: Option<JoinHandle<()>>,
     control: Control,
     host: Rc<Host>,
     runtime: Runtime,
@@ -41,7 +48,7 @@ struct Host {
     machine: Machine,
     rng: RefCell<SmallRng>,
     /// The wall clock at the start of the run.
-    wall_clock: Duration,
+    wall_clock: Cell<Duration>,
     started: Instant,
 }
 
@@ -59,6 +66,7 @@ impl Process {
         let runtime = builder.enable_time().start_paused(true).build().unwrap();
         let rng = RefCell::new(SmallRng::seed_from_u64(seed));
         let started = runtime.block_on(async { Instant::now() });
+        let wall_clock = Cell::new(wall_clock);
         let host = Rc::new(Host { network: network.clone(), machine, rng, wall_clock, started });
         let label = format!("{}@{}", config.name, machine.0);
         let join = config.join.clone();
@@ -74,6 +82,8 @@ impl Process {
             started,
             paused_until: started,
             copies: Copies::default(),
+            previous: None,
+            aligning: None,
             control,
             host,
             runtime,
@@ -126,10 +136,36 @@ impl Process {
         self.control.me()
     }
 
+    /// Once the process is registered, lets it get the cluster clock, as a node does. `stop` is from its saved file.
+    pub(crate) fn align_if_due(&mut self, stop: Option<(i64, i64)>) {
+        if self.aligning.is_some() || self.me().is_none() {
+            return;
+        }
+        let poll = |control: &Control| pin!(control.registered()).poll(&mut Context::from_waker(Waker::noop()));
+        let Poll::Ready(Ok(me)) = self.inside(poll) else { return };
+        self.previous = self.inside(Control::previous_boot);
+        let control = self.control.clone();
+        self.aligning = Some(self.runtime.spawn(async move {
+            control.align_clock(me, |now| stop.map_or(now, |(c, u)| c + (now - u).max(0))).await
+        }));
+    }
+
     /// Whether a node would have started its shards by now.
     pub(crate) fn has_started(&self) -> bool {
-        let poll = |control: &Control| pin!(control.registered()).poll(&mut Context::from_waker(Waker::noop()));
-        self.copies.map.is_some() || self.me().is_some() && matches!(self.inside(poll), Poll::Ready(Ok(_)))
+        self.aligning.as_ref().is_some_and(JoinHandle::is_finished)
+    }
+
+    pub(crate) fn cluster_ns(&self) -> i64 {
+        self.inside(|control| control.cluster_time().now_ns())
+    }
+
+    pub(crate) fn unix_ns(&self) -> i64 {
+        nanos(self.host.unix_time())
+    }
+
+    /// Steps the wall clock. The argument is its reading at the start of the run.
+    pub(crate) fn set_wall_clock(&self, wall_clock: Duration) {
+        self.host.wall_clock.set(wall_clock);
     }
 
     pub(crate) fn map(&self) -> Arc<ClusterMap> {
@@ -155,7 +191,7 @@ impl Simulated for Host {
     }
 
     fn unix_time(&self) -> Duration {
-        self.wall_clock + self.network.now()
+        self.wall_clock.get() + self.network.now()
     }
 
     fn started(&self) -> Instant {

@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use broky_control::End;
 use broky_proto::id::{Incarnation, MapVersion, Offset, VBucketId};
+use broky_ring::generation::GenerationId;
 use broky_ring::map::ClusterMap;
 use broky_ring::state::UsedNumbers;
 
+use crate::forks::Forks;
 use crate::world::{Deployment, World};
 
 /// A promise of the control plane.
@@ -18,9 +20,9 @@ use crate::world::{Deployment, World};
 pub enum Rule {
     /// A lineage never continues without one of its confirmed writes. So readers get a notice of each loss.
     ReportsLoss,
-    /// No offset, map version or incarnation is used twice. Offsets grow, unless the run allows a fork. They do again after it.
+    /// No offset, map version or incarnation is used twice. After a split, the kept side continues above the other sides.
     UniqueNumbers,
-    /// Only one cluster, in one generation, serves a deployment. The exceptions are in [`Ledger::may_fork`].
+    /// Only one cluster, in one generation, serves a deployment, and its offsets grow. A broken assumption excuses one founding.
     OneCluster,
     /// No process joins the cluster of another deployment.
     OwnCluster,
@@ -28,6 +30,10 @@ pub enum Rule {
     KeepsRunning,
     /// No running process drops the last copy of a confirmed write.
     KeepsLastCopy,
+    /// A start loads a saved copy that has the last copy of a confirmed write, whatever the file's age.
+    LoadsLastCopy,
+    /// No time to live ends early, unless most wall clocks are wrong. The cluster clock counts a stop of all nodes.
+    KeepsTime,
     /// The feature level only rises, and each registered process has it.
     KeepsLevel,
     /// The cluster comes back when the operator follows the status.
@@ -53,9 +59,10 @@ pub(crate) struct Write(usize);
 
 #[derive(Default)]
 pub(crate) struct Ledger {
-    /// Set by the accidents after which the design allows a fork: an address has changed, an operator's word was false, a
-    /// directory went back, or `--expect` was reached without a survivor. A fork must be reported, and must keep the data.
-    pub(crate) may_fork: bool,
+    /// The forks that the design allows. Such a fork must be reported, and must keep the data.
+    pub(crate) forks: Forks,
+    /// Set when a node with a wrong wall clock may have begun the cluster clock alone.
+    pub(crate) has_lone_clock: bool,
     pub(crate) refoundings: u64,
     /// The generations that the operator has backed up and given up.
     pub(crate) abandoned: Vec<String>,
@@ -63,8 +70,8 @@ pub(crate) struct Ledger {
     pub(crate) abandoned_numbers: UsedNumbers,
     /// The time of each write.
     times: Vec<Duration>,
-    /// The latest write of each lineage, by its first offset.
-    lineages: BTreeMap<(Cluster, VBucketId, Offset), (Write, Offset)>,
+    /// The latest write of each lineage, by its first offset. The generation is that of the write's leader.
+    lineages: BTreeMap<(Cluster, VBucketId, Offset), (Write, Offset, GenerationId)>,
     /// The time of each vbucket's latest write.
     written: BTreeMap<(Cluster, VBucketId), Duration>,
     maps: BTreeMap<(Cluster, MapVersion), Arc<ClusterMap>>,
@@ -101,9 +108,17 @@ impl World {
             let map = process.map();
             if let Some(end) = process.end() {
                 self.check_end(at, &end)?;
-            } else if process.has_started() && !process.copies.map.as_ref().is_some_and(|it| Arc::ptr_eq(it, &map)) {
-                self.load_saved(at, &map);
-                self.check_map(at, map)?;
+            } else if process.has_started() {
+                if !process.copies.map.as_ref().is_some_and(|it| Arc::ptr_eq(it, &map)) {
+                    self.load_saved(at, &map)?;
+                    self.check_map(at, map)?;
+                }
+                self.check_clock(at)?;
+            } else if process.me().is_some() {
+                self.note_clockless(at);
+                let seat = &mut self.seats[at];
+                let stop = seat.saved.as_ref().and_then(|saved| saved.stop_of(map.cluster()));
+                seat.process.as_mut().unwrap().align_if_due(stop);
             }
         }
         Ok(())
@@ -196,10 +211,15 @@ impl World {
 
     /// Checks that running processes still have the writes that the process at `at` has dropped.
     pub(crate) fn check_dropped(&self, at: usize, writes: &[Write], cause: &str) -> Outcome {
-        let logs = || self.processes().flat_map(|it| it.copies.logs.values());
-        let lost = writes.iter().filter(|write| !logs().any(|log| log.writes.contains(write))).count();
+        let lost = self.count_lost(writes);
         let name = &self.seats[at].config.name;
         require(lost == 0, Rule::KeepsLastCopy, || format!("{name} had the last copy of {lost} writes, and {cause}"))
+    }
+
+    /// The number of these writes that no running process has.
+    pub(crate) fn count_lost(&self, writes: &[Write]) -> usize {
+        let logs = || self.processes().flat_map(|it| it.copies.logs.values());
+        writes.iter().filter(|write| !logs().any(|log| log.writes.contains(write))).count()
     }
 
     /// Judges and records a write at the end of `offsets`, which are those of its lineage. `log` has the earlier writes.
@@ -214,25 +234,25 @@ impl World {
         let cluster = map.cluster().0;
         let label = &self.process(at).unwrap().label;
         let lineages = || self.ledger.lineages.range((cluster, id, Offset::ZERO)..=(cluster, id, Offset(u64::MAX)));
-        if let Some((latest, _)) = self.ledger.lineages.get(&(cluster, id, offsets.start)) {
+        if let Some((latest, ..)) = self.ledger.lineages.get(&(cluster, id, offsets.start)) {
             let text = || format!("{label} continues the lineage of vbucket {id} without its latest write");
             require(log.last() == Some(latest), Rule::ReportsLoss, text)?;
         }
-        let is_used = lineages().any(|((.., base), (_, last))| (*base..=*last).contains(&offsets.end));
+        let is_used = lineages().any(|((.., base), (_, last, _))| (*base..=*last).contains(&offsets.end));
         require(!is_used, Rule::UniqueNumbers, || format!("{label} uses offset {} again", offsets.end))?;
-        if !self.ledger.may_fork {
-            let is_highest = lineages().all(|(_, (_, last))| *last < offsets.end);
-            require(is_highest, Rule::OneCluster, || format!("{label} confirms a write below an earlier one"))?;
-            let others = self.seats.iter().filter(|seat| seat.deployment == self.seats[at].deployment);
-            let mut maps = others.filter_map(|seat| seat.process.as_ref()?.copies.map.as_ref());
-            let text = || format!("{label} confirms a write in a second cluster");
-            require(maps.all(|other| other.cluster().0 == cluster), Rule::OneCluster, text)?;
-        }
+        let generation = map.ancestry().id();
+        let may_fork = |other: GenerationId| self.ledger.forks.allows(&generation.into(), &other.into());
+        let is_highest = lineages().all(|(_, (_, last, other))| *last < offsets.end || may_fork(*other));
+        require(is_highest, Rule::OneCluster, || format!("{label} confirms a write below an earlier one"))?;
+        let others = self.seats.iter().filter(|seat| seat.deployment == self.seats[at].deployment);
+        let mut maps = others.filter_map(|seat| seat.process.as_ref()?.copies.map.as_ref());
+        let is_only = maps.all(|other| other.cluster().0 == cluster || may_fork(other.ancestry().id()));
+        require(is_only, Rule::OneCluster, || format!("{label} confirms a write in a second cluster"))?;
         let write = Write(self.ledger.times.len());
         let now = self.now();
         self.ledger.times.push(now);
         self.ledger.written.insert((cluster, id), now);
-        self.ledger.lineages.insert((cluster, id, offsets.start), (write, offsets.end));
+        self.ledger.lineages.insert((cluster, id, offsets.start), (write, offsets.end, generation));
         Ok(write)
     }
 
@@ -247,6 +267,7 @@ impl World {
             self.process(*at).is_some_and(|process| {
                 let theirs = process.map();
                 (theirs.cluster(), theirs.version()) == (map.cluster(), map.version())
+                    && process.has_started()
                     && !process.is_paused()
                     && process.inside(|control| control.hears_leader() && control.not_ready().is_none())
                     && process.status().split.is_empty()

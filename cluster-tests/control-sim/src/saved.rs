@@ -11,6 +11,7 @@ use broky_ring::member::BootId;
 use broky_ring::saved::{Provenance, Trust, generation_to_save};
 
 use crate::load::Log;
+use crate::rules::{Outcome, Rule, require};
 use crate::world::World;
 
 /// A saved file that no process has loaded yet.
@@ -19,7 +20,15 @@ pub(crate) struct Saved {
     pub(crate) generation: Option<GenerationId>,
     /// The process that has saved it, and those that have started since.
     pub(crate) boots: Vec<BootId>,
+    stop: (i64, i64),
     logs: BTreeMap<VBucketId, Log>,
+}
+
+impl Saved {
+    /// The clocks at the stop, if the file is from this cluster.
+    pub(crate) fn stop_of(&self, cluster: ClusterId) -> Option<(i64, i64)> {
+        (self.cluster == cluster).then_some(self.stop)
+    }
 }
 
 impl World {
@@ -31,6 +40,7 @@ impl World {
                 cluster: map.cluster(),
                 generation: generation_to_save(&map),
                 boots: vec![process.inside(Control::boot)],
+                stop: (process.cluster_ns(), process.unix_ns()),
                 logs: process.copies.logs.clone(),
             };
             self.say(&format!("{} saves its copies", process.label.clone()));
@@ -39,15 +49,28 @@ impl World {
         self.kill(at);
     }
 
-    /// Gives a registered process the saved copies that count.
-    pub(crate) fn load_saved(&mut self, at: usize, map: &ClusterMap) {
-        let Some(Saved { cluster, generation, boots, mut logs }) = self.seats[at].saved.take() else { return };
+    /// Gives a registered process the saved copies that count, and judges the rest.
+    pub(crate) fn load_saved(&mut self, at: usize, map: &ClusterMap) -> Outcome {
+        let Some(Saved { cluster, generation, boots, stop, mut logs }) = self.seats[at].saved.take() else {
+            return Ok(());
+        };
         let process = self.seats[at].process.as_mut().unwrap();
         let me = process.me().unwrap();
-        let file = Provenance { cluster, generation, boots: &boots, age: Duration::ZERO };
-        let trust = Trust::of(file, map, process.inside(Control::previous_boot));
-        logs.retain(|id, log| trust.admit(map.vbucket(*id).unwrap(), me, log.lineage, log.epoch).is_some());
-        process.copies.logs = logs;
-        self.reach(format!("a saved file is {trust:?}"));
+        let age = Duration::from_nanos(process.unix_ns().abs_diff(stop.1));
+        let trust = Trust::of(Provenance { cluster, generation, boots: &boots, age }, map, process.previous);
+        let loads = |id: &VBucketId, log: &mut Log| {
+            trust.admit(map.vbucket(*id).unwrap(), me, log.lineage, log.epoch).is_some()
+        };
+        process.copies.logs = logs.extract_if(.., loads).collect();
+        self.reach(format!("a saved file is {trust:?}, after hours: {}", age > Duration::from_hours(1)));
+
+        let name = &self.seats[at].config.name;
+        let is_replaced = self.seats.iter().filter(|seat| seat.config.name == *name).count() > 1;
+        let is_own = cluster == map.cluster() && generation.is_none_or(|saved| map.ancestry().contains(saved));
+        logs.retain(|id, _| is_own && !is_replaced && map.vbucket(*id).unwrap().has_copy_at(me.node));
+        let lost: usize = logs.values().map(|log| self.count_lost(&log.writes)).sum();
+        require(lost == 0, Rule::LoadsLastCopy, || {
+            format!("{name} starts without {lost} writes that only its file has, which is {trust:?} and {age:?} old")
+        })
     }
 }

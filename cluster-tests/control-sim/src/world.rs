@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use broky_control::{Control, ControlConfig};
-use broky_proto::id::VBucketCount;
+use broky_proto::id::{ClusterId, VBucketCount};
 use broky_ring::level::Level;
-use broky_ring::member::{Addresses, Copies, Zone};
+use broky_ring::member::{Addresses, Zone};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -26,8 +26,6 @@ const STEP_MIN: Duration = Duration::from_millis(2);
 const STEP_MAX: Duration = Duration::from_millis(16);
 /// The interval of the load, and of most checks.
 const TICK: Duration = Duration::from_millis(48);
-/// A right wall clock at the start of a run.
-const TODAY: Duration = Duration::from_secs(1_800_000_000);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Deployment {
@@ -43,6 +41,8 @@ pub(crate) struct Seat {
     pub(crate) machine: Machine,
     pub(crate) process: Option<Process>,
     pub(crate) saved: Option<Saved>,
+    /// The cluster of the latest process, while the directory remembers it.
+    stored_cluster: Option<ClusterId>,
     /// Set when no process starts here any more.
     pub(crate) is_retired: bool,
 }
@@ -63,6 +63,14 @@ pub(crate) struct World {
     situations: BTreeMap<String, u64>,
     digest: crc32fast::Hasher,
     is_verbose: bool,
+}
+
+impl Seat {
+    /// The cluster that the process or the directory belongs to.
+    pub(crate) fn cluster(&self) -> Option<ClusterId> {
+        let map = self.process.as_ref().map(Process::map);
+        map.filter(|map| map.vbucket_count().is_some()).map(|map| map.cluster()).or(self.stored_cluster)
+    }
 }
 
 impl World {
@@ -122,7 +130,7 @@ impl World {
             zone: Zone::default(),
             join: Vec::new(),
             expect: Some(u16::try_from(self.shape.expect).unwrap()),
-            copies: Copies::DEFAULT,
+            copies: self.shape.copies,
             vbuckets: VBucketCount::new(self.shape.vbuckets).unwrap(),
             message_bytes_max: 1 << 20,
             shards: NonZeroU16::MIN,
@@ -134,7 +142,15 @@ impl World {
             tls: None,
             audit: None,
         };
-        self.seats.push(Seat { deployment, config, machine, process: None, saved: None, is_retired: false });
+        self.seats.push(Seat {
+            deployment,
+            config,
+            machine,
+            process: None,
+            saved: None,
+            stored_cluster: None,
+            is_retired: false,
+        });
         at
     }
 
@@ -185,11 +201,7 @@ impl World {
             self.names.retain(|(_, name, _)| *name != self.seats[at].config.addresses.peer);
             self.names.push((due, self.seats[at].config.addresses.peer.clone(), self.seats[at].machine));
         }
-        let wall_clock = match self.shape.has_wrong_clocks.then(|| self.rng.random_range(0..3)) {
-            Some(0) => Duration::ZERO,
-            Some(_) => TODAY - Duration::from_secs(self.rng.random_range(0..50_000_000)),
-            None => TODAY,
-        };
+        let wall_clock = self.draw_wall_clock(at);
         let Seat { config, machine, saved, .. } = &mut self.seats[at];
         config.predecessors = saved.as_ref().map(|saved| saved.boots.clone()).unwrap_or_default();
         config.saved_generation = saved.as_ref().and_then(|saved| saved.generation);
@@ -198,12 +210,13 @@ impl World {
         if let Some(saved) = saved {
             saved.boots.push(process.inside(Control::boot));
         }
-        self.say(&format!("{} starts", process.label));
+        self.say(&format!("{} starts, with its wall clock at {wall_clock:?}", process.label));
         self.seats[at].process = Some(process);
         Ok(())
     }
 
     pub(crate) fn kill(&mut self, at: usize) {
+        self.seats[at].stored_cluster = self.seats[at].cluster().filter(|_| self.shape.has_folders);
         if let Some(process) = self.seats[at].process.take() {
             self.say(&format!("{} is killed", process.label));
         }
@@ -211,8 +224,14 @@ impl World {
 
     /// Kills a process, and deletes its directory.
     pub(crate) fn wipe(&mut self, at: usize) {
-        self.kill(at);
+        self.delete_control_log(at);
         self.seats[at].saved = None;
+    }
+
+    /// Kills a process, and deletes all of its directory but the saved file.
+    pub(crate) fn delete_control_log(&mut self, at: usize) {
+        self.kill(at);
+        self.seats[at].stored_cluster = None;
         if let Some(folder) = &self.seats[at].config.data_dir {
             let _ = std::fs::remove_dir_all(folder);
         }
@@ -250,6 +269,13 @@ impl World {
         self.until(time, |_| false).map(drop)
     }
 
+    /// Lets a long time pass at once. No process may run.
+    pub(crate) fn sleep(&mut self, time: Duration) {
+        assert!(self.processes().next().is_none());
+        self.network.advance(self.now() + time);
+        self.say(&format!("{time:?} have passed"));
+    }
+
     /// Lets time pass until `condition` holds after a tick. Returns false after `limit`.
     pub(crate) fn until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) -> Result<bool, Violation> {
         let end = self.now() + limit;
@@ -267,12 +293,15 @@ impl World {
         while self.now() < end {
             self.step()?;
             if let Some(line) = self.lines.iter().find(|line| messages.contains(&line.message.as_str())) {
-                return Ok(
-                    (0..self.seats.len()).find(|at| self.process(*at).is_some_and(|it| it.label == line.speaker))
-                );
+                return Ok(self.speaker_of(line));
             }
         }
         Ok(None)
+    }
+
+    /// The seat of the process that has logged a line, while it runs.
+    pub(crate) fn speaker_of(&self, line: &Line) -> Option<usize> {
+        (0..self.seats.len()).find(|at| self.process(*at).is_some_and(|it| it.label == line.speaker))
     }
 
     /// Lets all processes work for a few milliseconds. Returns whether the load has had a tick.
@@ -304,9 +333,12 @@ impl World {
 
     fn read_logs(&mut self) -> Outcome {
         let lines = journal::take();
-        for Line { speaker, message, fields } in &lines {
+        for line @ Line { speaker, message, fields } in &lines {
             self.say(&format!("{speaker:>7}: {message}{fields}"));
             self.reach(format!("log: {message}"));
+            if message == "founding" {
+                self.note_founding(line);
+            }
             if message.starts_with("a majority was lost") {
                 self.ledger.refoundings += 1;
                 let Shape { nodes, has_folders, .. } = self.shape;

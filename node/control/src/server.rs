@@ -199,7 +199,7 @@ impl Control for Server {
         let diff: MapDiff = map.diff(since);
         let origin = Some(origin_of(&diff));
         let diff = encode(&(&diff, &diff.losses))?;
-        Ok(Response::new(pb::PullMapResponse { diff, clocks: self.parts.gossip.own_clocks(), origin }))
+        Ok(Response::new(pb::PullMapResponse { diff, clocks: self.parts.gossip.own_clocks(), origin, vote: None }))
     }
 
     async fn report(&self, request: Request<pb::ReportRequest>) -> Answered<pb::ReportResponse> {

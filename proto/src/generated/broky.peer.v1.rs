@@ -365,6 +365,20 @@ pub struct PullMapResponse {
     pub clocks: ::core::option::Option<Clocks>,
     #[prost(message, optional, tag = "3")]
     pub origin: ::core::option::Option<MapOrigin>,
+    #[prost(message, optional, tag = "4")]
+    pub vote: ::core::option::Option<ClockVote>,
+}
+/// The reading with which a registered process would begin the cluster clock. Absent up to version 0.6.0.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClockVote {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster: ::prost::bytes::Bytes,
+    /// The reading by its own wall clock, in nanoseconds.
+    #[prost(sfixed64, tag = "2")]
+    pub cluster_ns: i64,
+    /// The reading in its saved file, if it has one.
+    #[prost(sfixed64, optional, tag = "3")]
+    pub saved_ns: ::core::option::Option<i64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeRequest {

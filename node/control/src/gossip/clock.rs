@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broky_proto::id::{Incarnation, Member};
 use broky_proto::peer_v1 as pb;
@@ -16,6 +16,7 @@ use broky_ring::clock::{ClusterClock, Reading, calendar_ns, median, skews};
 use broky_ring::map::Liveness;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use super::Gossip;
 use crate::host::BoxFuture;
