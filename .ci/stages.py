@@ -247,7 +247,8 @@ TABLE = [
     # Without optimization, because scripts/control-sim compiles all its libraries again.
     Stage("control-sim", GATE, COMPUTES, "the simulation of the control plane finds each of its planted bugs, and five seeds pass", """
           for pair in trust-survivors:firewall same-numbers:two-founders name-proves-end:namesakes follow-unasked:stale-founder \
-                  join-any-caller:staging keep-reverted-log:old-folder inherit-across-split:saved-side keep-low-numbers:false-word; do
+                  join-any-caller:staging keep-reverted-log:old-folder inherit-across-split:saved-side keep-low-numbers:false-word \
+                  follow-own-clock:wrong-clock discard-old-save:last-machine; do
               target/debug/control-sim --plant "${pair%:*}" --case "${pair#*:}" --seeds 10
           done
           target/debug/control-sim --seeds 5""", needs=("clippy",)),
@@ -367,13 +368,10 @@ TABLE = [
     Stage("control-sim-long", LONG, COMPUTES, "the control plane's simulation: seeds repeat, find its planted bugs, and pass for $MINUTES, or 30", """
           digest() { scripts/control-sim --from "$SEED" --seeds 10 | sed 's/.*digest//'; }
           test "$(digest)" = "$(digest)"
-          for bug in trust-survivors same-numbers join-any-caller keep-reverted-log; do
-              scripts/control-sim --from "$SEED" --plant $bug --seeds 2000
+          for bug in trust-survivors same-numbers name-proves-end follow-unasked join-any-caller keep-reverted-log \
+                  inherit-across-split keep-low-numbers follow-own-clock discard-old-save; do
+              scripts/control-sim --from "$SEED" --plant $bug --seeds 1000
           done
-          # After a random accident with a namesake, the rules allow a second cluster. So this bug needs its script.
-          scripts/control-sim --from "$SEED" --plant name-proves-end --case namesakes --seeds 10
-          # Random accidents rarely hide a node from a founder.
-          scripts/control-sim --from "$SEED" --plant follow-unasked --case stale-founder --seeds 10
           scripts/control-sim --from "$SEED" --cpu-minutes ${MINUTES:-30}""", minutes_max=HOURS),
     Stage("fuzz-long", LONG, COMPUTES, "each fuzz target with the address sanitizer: for $MINUTES, or 10",
           'scripts/check fuzz --minutes "${MINUTES:-10}"', tools=("linux",), locks="fuzz", minutes_max=HOURS),

@@ -146,9 +146,8 @@ impl Shell {
         let joining = async {
             let me = self.control.registered().await?;
             let previous = self.control.previous_boot();
-            self.control
-                .align_clock(me, |unix_ns| saved.as_ref().map_or(unix_ns, |saved| saved.cluster_ns_at(unix_ns)))
-                .await;
+            let cluster = self.control.map().borrow().cluster();
+            self.control.align_clock(me, saved.as_ref().and_then(|saved| saved.stop_of(cluster))).await?;
             Ok((me, previous))
         };
         let registered = tokio::select! {

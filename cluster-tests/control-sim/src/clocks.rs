@@ -29,7 +29,7 @@ pub(crate) enum WallClocks {
     AllWrong,
 }
 
-/// The clocks of all processes before a stop.
+/// The cluster clock before a stop.
 #[derive(Clone, Copy)]
 pub(crate) struct Before {
     cluster_ns: i64,
@@ -66,8 +66,23 @@ impl World {
     pub(crate) fn note_clockless(&mut self, at: usize) {
         let process = self.process(at).unwrap();
         let is_alone = process.map().nodes().count() == 1 || self.now() >= process.started + LONE_WAIT;
-        if self.shape.clocks == WallClocks::OneWrong(at) && is_alone && process.status().raft.voters.len() == 1 {
+        let is_only_voter = || process.status().raft.voters.iter().eq([&self.seats[at].config.name]);
+        if self.shape.clocks == WallClocks::OneWrong(at) && is_alone && is_only_voter() {
             self.ledger.has_lone_clock = true;
+        }
+    }
+
+    /// Notes a process that begins to serve. If it has not reached a running clock, one of the two clocks will give way.
+    pub(crate) fn note_first_reading(&mut self, at: usize) {
+        let process = self.process(at).unwrap();
+        let is_rival = |other: &Process| {
+            other.has_started()
+                && other.map().cluster() == process.map().cluster()
+                && (self.lead_ns(other) - self.lead_ns(process)).abs() > SLACK_NS
+        };
+        if self.processes().any(is_rival) {
+            self.ledger.has_two_clocks = true;
+            self.reach("a clock begins beside a different one");
         }
     }
 
@@ -80,7 +95,7 @@ impl World {
             format!("the cluster clock of {} is {} s ahead", process.label, lead_ns / 1_000_000_000)
         })?;
         let gain_ns = process.copies.lead_ns.map_or(0, |earlier_ns| lead_ns - earlier_ns);
-        require(gain_ns <= SLACK_NS, Rule::KeepsTime, || {
+        require(gain_ns <= SLACK_NS || self.ledger.has_two_clocks, Rule::KeepsTime, || {
             format!("the leases that {} has given end {} s early", process.label, gain_ns / 1_000_000_000)
         })
     }
@@ -97,6 +112,9 @@ impl World {
 
     /// Checks the clock of a cluster that is whole again, after all its nodes have saved, and have started together.
     pub(crate) fn check_clock_after_stop(&mut self, before: Before) -> Outcome {
+        if self.ledger.has_two_clocks {
+            return Ok(());
+        }
         let is_measured = match self.shape.clocks {
             WallClocks::Right => true,
             WallClocks::OneWrong(_) => self.processes().count() >= 3,

@@ -15,8 +15,6 @@ use crate::world::{Seat, World};
 
 /// The founder of a new cluster waits this long for a silent address.
 const SILENT_SURVIVOR: Duration = Duration::from_secs(30);
-/// A founder acts on refusals that are at most this old.
-const ROUND: Duration = Duration::from_secs(5);
 
 /// A generation, by the name that the status shows.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -96,11 +94,10 @@ impl World {
 
     /// A new cluster may overlook an earlier one only if `--expect` is met without some node.
     fn excuse_for_cluster(&self, founder: &Process, seats: &[&Seat], voters: usize) -> Option<&'static str> {
-        let now = self.now();
         let has_refused = |seat: &&Seat| {
-            seat.cluster().is_some() && seat.process.as_ref().is_none_or(|process| now < process.started + ROUND)
+            seat.cluster().is_some() && seat.process.as_ref().is_none_or(|process| process.started >= founder.started)
         };
-        let has_firewall = self.network.latest_firewall().is_some_and(|time| now < time + ROUND);
+        let has_firewall = self.network.latest_firewall().is_some_and(|time| time >= founder.started);
         if voters >= seats.len() {
             None
         } else if 2 * voters <= seats.len() {
@@ -110,7 +107,7 @@ impl World {
         } else if has_firewall || seats.iter().any(has_refused) {
             Some("a survivor refuses connections")
         } else {
-            (now >= founder.started + SILENT_SURVIVOR).then_some("a survivor may have been silent for too long")
+            (self.now() >= founder.started + SILENT_SURVIVOR).then_some("a survivor may have been silent for too long")
         }
     }
 }

@@ -14,13 +14,17 @@ use rustix::time::{ClockId, clock_gettime};
 /// A run of this many random seeds fails unless it reaches each of [`REQUIRED`].
 const LONG_SEEDS: u64 = 500;
 /// The beginnings of situations.
-const REQUIRED: [&str; 12] = [
+const REQUIRED: [&str; 16] = [
     "re-founding: nodes=2",
     "re-founding: nodes=3 folders=true",
     "re-founding: nodes=5 folders=false survivors=2",
     "split: 2 sides, 2 decide",
     "log: a split has ended",
-    "a saved file is Recent",
+    "a saved file is Recent, after hours: true",
+    "a saved file is Foreign",
+    "the clock continues after a stop: OneWrong",
+    "log: no majority of the wall clocks",
+    "a founding may fork: the founder's map lacks a node",
     "a namesake ends a process",
     "disturbance 1 after: founding",
     "log: the cluster continues in another generation",

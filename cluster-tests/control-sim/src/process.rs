@@ -12,6 +12,7 @@ use std::time::Duration;
 use broky_control::host::{Dialled, Listener, Simulated, simulate};
 use broky_control::{BoxFuture, ClusterStatus, Control, ControlConfig, ControlError, End};
 use broky_proto::id::Member;
+use broky_ring::clock::Stop;
 use broky_ring::command::Command;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
@@ -137,7 +138,7 @@ impl Process {
     }
 
     /// Once the process is registered, lets it get the cluster clock, as a node does. `stop` is from its saved file.
-    pub(crate) fn align_if_due(&mut self, stop: Option<(i64, i64)>) {
+    pub(crate) fn align_if_due(&mut self, stop: Option<Stop>) {
         if self.aligning.is_some() || self.me().is_none() {
             return;
         }
@@ -145,9 +146,7 @@ impl Process {
         let Poll::Ready(Ok(me)) = self.inside(poll) else { return };
         self.previous = self.inside(Control::previous_boot);
         let control = self.control.clone();
-        self.aligning = Some(self.runtime.spawn(async move {
-            control.align_clock(me, |now| stop.map_or(now, |(c, u)| c + (now - u).max(0))).await
-        }));
+        self.aligning = Some(self.runtime.spawn(async move { drop(control.align_clock(me, stop).await) }));
     }
 
     /// Whether a node would have started its shards by now.

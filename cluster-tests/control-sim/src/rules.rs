@@ -63,6 +63,8 @@ pub(crate) struct Ledger {
     pub(crate) forks: Forks,
     /// Set when a node with a wrong wall clock may have begun the cluster clock alone.
     pub(crate) has_lone_clock: bool,
+    /// Set when a cut or a pause has hidden a running cluster clock from a process that has begun a different one.
+    pub(crate) has_two_clocks: bool,
     pub(crate) refoundings: u64,
     /// The generations that the operator has backed up and given up.
     pub(crate) abandoned: Vec<String>,
@@ -109,8 +111,12 @@ impl World {
             if let Some(end) = process.end() {
                 self.check_end(at, &end)?;
             } else if process.has_started() {
-                if !process.copies.map.as_ref().is_some_and(|it| Arc::ptr_eq(it, &map)) {
+                let before = process.copies.map.clone();
+                if before.is_none() {
+                    self.note_first_reading(at);
                     self.load_saved(at, &map)?;
+                }
+                if !before.is_some_and(|it| Arc::ptr_eq(&it, &map)) {
                     self.check_map(at, map)?;
                 }
                 self.check_clock(at)?;
@@ -179,7 +185,7 @@ impl World {
             self.kill(at);
             return self.start(at);
         }
-        let is_justified = matches!(end, End::Replaced { .. }) && (0..self.seats.len()).any(is_namesake);
+        let is_justified = matches!(end, End::Replaced { .. }) && self.has_namesake(at);
         require(is_justified, Rule::KeepsRunning, || format!("{} ends: {end}", process.label))?;
         // The operator has given up the copies by starting the namesake, but not the writes that were confirmed since.
         let members = self.ledger.members.values();

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_control::Control;
-use broky_proto::id::{ClusterId, VBucketId};
+use broky_proto::id::{ClusterId, NodeId, VBucketId};
+use broky_ring::clock::Stop;
 use broky_ring::generation::GenerationId;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
 use broky_ring::saved::{Provenance, Trust, generation_to_save};
 
+use crate::forks::Generation;
 use crate::load::Log;
 use crate::rules::{Outcome, Rule, require};
 use crate::world::World;
@@ -17,16 +19,17 @@ use crate::world::World;
 /// A saved file that no process has loaded yet.
 pub(crate) struct Saved {
     cluster: ClusterId,
+    node: NodeId,
     pub(crate) generation: Option<GenerationId>,
     /// The process that has saved it, and those that have started since.
     pub(crate) boots: Vec<BootId>,
-    stop: (i64, i64),
+    stop: Stop,
     logs: BTreeMap<VBucketId, Log>,
 }
 
 impl Saved {
     /// The clocks at the stop, if the file is from this cluster.
-    pub(crate) fn stop_of(&self, cluster: ClusterId) -> Option<(i64, i64)> {
+    pub(crate) fn stop_of(&self, cluster: ClusterId) -> Option<Stop> {
         (self.cluster == cluster).then_some(self.stop)
     }
 }
@@ -38,9 +41,10 @@ impl World {
             let map = process.map();
             let saved = Saved {
                 cluster: map.cluster(),
+                node: process.me().unwrap().node,
                 generation: generation_to_save(&map),
                 boots: vec![process.inside(Control::boot)],
-                stop: (process.cluster_ns(), process.unix_ns()),
+                stop: Stop { cluster_ns: process.cluster_ns(), unix_ns: process.unix_ns() },
                 logs: process.copies.logs.clone(),
             };
             self.say(&format!("{} saves its copies", process.label.clone()));
@@ -51,12 +55,12 @@ impl World {
 
     /// Gives a registered process the saved copies that count, and judges the rest.
     pub(crate) fn load_saved(&mut self, at: usize, map: &ClusterMap) -> Outcome {
-        let Some(Saved { cluster, generation, boots, stop, mut logs }) = self.seats[at].saved.take() else {
+        let Some(Saved { cluster, node, generation, boots, stop, mut logs }) = self.seats[at].saved.take() else {
             return Ok(());
         };
         let process = self.seats[at].process.as_mut().unwrap();
         let me = process.me().unwrap();
-        let age = Duration::from_nanos(process.unix_ns().abs_diff(stop.1));
+        let age = Duration::from_nanos(process.unix_ns().abs_diff(stop.unix_ns));
         let trust = Trust::of(Provenance { cluster, generation, boots: &boots, age }, map, process.previous);
         let loads = |id: &VBucketId, log: &mut Log| {
             trust.admit(map.vbucket(*id).unwrap(), me, log.lineage, log.epoch).is_some()
@@ -65,9 +69,10 @@ impl World {
         self.reach(format!("a saved file is {trust:?}, after hours: {}", age > Duration::from_hours(1)));
 
         let name = &self.seats[at].config.name;
-        let is_replaced = self.seats.iter().filter(|seat| seat.config.name == *name).count() > 1;
+        let is_abandoned = generation.is_some_and(|saved| self.ledger.abandoned.contains(&Generation::from(saved).0));
+        let is_given_up = is_abandoned || self.has_namesake(at) || node != me.node;
         let is_own = cluster == map.cluster() && generation.is_none_or(|saved| map.ancestry().contains(saved));
-        logs.retain(|id, _| is_own && !is_replaced && map.vbucket(*id).unwrap().has_copy_at(me.node));
+        logs.retain(|id, _| is_own && !is_given_up && map.vbucket(*id).unwrap().has_copy_at(me.node));
         let lost: usize = logs.values().map(|log| self.count_lost(&log.writes)).sum();
         require(lost == 0, Rule::LoadsLastCopy, || {
             format!("{name} starts without {lost} writes that only its file has, which is {trust:?} and {age:?} old")

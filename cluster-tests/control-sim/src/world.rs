@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use broky_control::{Control, ControlConfig};
+use broky_control::{Control, ControlConfig, ControlError};
 use broky_proto::id::{ClusterId, VBucketCount};
 use broky_ring::level::Level;
 use broky_ring::member::{Addresses, Zone};
@@ -171,6 +171,12 @@ impl World {
         (0..self.seats.len()).filter(is_in_use).collect()
     }
 
+    /// Whether the deployment has ever had another node of this seat's name.
+    pub(crate) fn has_namesake(&self, at: usize) -> bool {
+        let Seat { deployment, config, .. } = &self.seats[at];
+        self.seats.iter().filter(|seat| seat.deployment == *deployment && seat.config.name == config.name).count() > 1
+    }
+
     pub(crate) fn process(&self, at: usize) -> Option<&Process> {
         self.seats[at].process.as_ref()
     }
@@ -206,8 +212,13 @@ impl World {
         config.predecessors = saved.as_ref().map(|saved| saved.boots.clone()).unwrap_or_default();
         config.saved_generation = saved.as_ref().and_then(|saved| saved.generation);
         let process = Process::start(config.clone(), &self.network, *machine, wall_clock, self.rng.random());
+        // An accident can kill a replaced process before a tick has seen its end.
+        if matches!(process, Err(ControlError::Ended(_))) && self.has_namesake(at) {
+            self.seats[at].is_retired = true;
+            return Ok(());
+        }
         let process = process.map_err(|error| Violation::new(Rule::KeepsRunning, format!("no start: {error}")))?;
-        if let Some(saved) = saved {
+        if let Some(saved) = &mut self.seats[at].saved {
             saved.boots.push(process.inside(Control::boot));
         }
         self.say(&format!("{} starts, with its wall clock at {wall_clock:?}", process.label));

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use broky_proto::id::Member;
+use broky_ring::clock::Stop;
 use broky_ring::command::{Command, Outcome};
 use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
@@ -158,10 +159,13 @@ impl Control {
         self.0.gossip.cluster_time()
     }
 
-    /// Adopts the cluster clock of the other nodes, or begins one if they have none. The process `me` must call this
-    /// after its registration, and before it serves clients. `begin` turns the wall clock into the first reading of a new clock.
-    pub async fn align_clock(&self, me: Member, begin: impl FnOnce(i64) -> i64) {
-        self.0.gossip.align_clock(me, begin).await;
+    /// Adopts the cluster clock of the other nodes, or begins one by a vote if they have none. The process `me` must call this
+    /// after its registration, and before it serves clients. `stop` is from its saved file, if that is of this cluster.
+    ///
+    /// # Errors
+    /// The reason why the process must end, if there is one before it has a clock.
+    pub fn align_clock(&self, me: Member, stop: Option<Stop>) -> BoxFuture<'_, Result<(), End>> {
+        Box::pin(self.0.gossip.align_clock(me, stop))
     }
 
     /// Opens connections to other nodes.

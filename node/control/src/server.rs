@@ -199,7 +199,8 @@ impl Control for Server {
         let diff: MapDiff = map.diff(since);
         let origin = Some(origin_of(&diff));
         let diff = encode(&(&diff, &diff.losses))?;
-        Ok(Response::new(pb::PullMapResponse { diff, clocks: self.parts.gossip.own_clocks(), origin, vote: None }))
+        let gossip = &self.parts.gossip;
+        Ok(Response::new(pb::PullMapResponse { diff, clocks: gossip.own_clocks(), origin, vote: gossip.own_vote() }))
     }
 
     async fn report(&self, request: Request<pb::ReportRequest>) -> Answered<pb::ReportResponse> {

@@ -111,11 +111,6 @@ impl Header {
         Self::read(&mut Reader::open_up_to(path, MAGIC, VERSION)?)
     }
 
-    /// The cluster clock when the wall clock shows `unix_ns`. Only the wall clock has measured the stop.
-    pub(super) fn cluster_ns_at(&self, unix_ns: i64) -> i64 {
-        self.cluster_ns.saturating_add(unix_ns.saturating_sub(self.unix_ns).max(0))
-    }
-
     fn read(reader: &mut Reader) -> io::Result<Self> {
         Ok(serde_json::from_slice(reader.read()?.unwrap_or_default().0)?)
     }

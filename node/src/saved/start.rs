@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use broky_proto::id::ClusterId;
+use broky_ring::clock::Stop;
 use broky_ring::generation::GenerationId;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
@@ -92,9 +94,10 @@ impl Saved {
         }
     }
 
-    /// The cluster clock when the wall clock shows `unix_ns`.
-    pub(crate) fn cluster_ns_at(&self, unix_ns: i64) -> i64 {
-        self.file.header.cluster_ns_at(unix_ns)
+    /// The clocks at the stop, if the file is from this cluster.
+    pub(crate) fn stop_of(&self, cluster: ClusterId) -> Option<Stop> {
+        let header = &self.file.header;
+        (header.cluster == cluster).then_some(Stop { cluster_ns: header.cluster_ns, unix_ns: header.unix_ns })
     }
 
     /// Loads the copies that count into new shards, and renames the file. Start the workers without a further `await`.

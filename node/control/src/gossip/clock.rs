@@ -3,16 +3,19 @@
 //! The answer to a join carries the clocks of its sender. So do both messages of each comparison of cluster maps
 //! ([`crate::gossip`]). A cluster with correct wall clocks therefore sends no message for its clock, except when a process
 //! starts. Nodes of version 0.3.0 or older ignore the clocks, and send none.
+//!
+//! A process without a cluster clock answers with its vote instead. Each such process counts the [`Ballot`] by itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use broky_proto::id::{Incarnation, Member};
 use broky_proto::peer_v1 as pb;
+use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
-use broky_ring::clock::{ClusterClock, Reading, calendar_ns, median, skews};
+use broky_ring::clock::{Ballot, ClusterClock, Reading, Stop, Vote, calendar_ns, median, skews};
 use broky_ring::map::Liveness;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -22,7 +25,9 @@ use super::Gossip;
 use crate::host::BoxFuture;
 use crate::host::unix_time;
 use crate::ids::{member, pb_member};
+use crate::local_node::End;
 use crate::sync::lock;
+use crate::timing;
 
 /// The log and `broky status` name a node whose wall clock differs from the others by more than this.
 pub(crate) const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);
@@ -89,6 +94,8 @@ impl ClusterTime {
 pub(crate) struct Clocks {
     cluster: Mutex<ClusterClock>,
     time: Arc<ClusterTime>,
+    /// The clocks in this process's saved file. Set when the process begins to vote.
+    stop: OnceLock<Option<Stop>>,
     /// The wall clocks of the other living processes.
     walls: Mutex<BTreeMap<Member, Wall>>,
     /// Wakes [`keep_comparing`] when a peer has sent its clocks.
@@ -109,6 +116,10 @@ impl Clocks {
         lock(&self.cluster).read(self.time.monotonic())
     }
 
+    fn vote(&self) -> Option<Vote> {
+        self.stop.get().filter(|_| self.read().is_none()).map(|stop| Vote::new(*stop, wall_clock_ns()))
+    }
+
     fn change(&self, change: impl FnOnce(&mut ClusterClock, Timestamp)) {
         let mut clock = lock(&self.cluster);
         change(&mut clock, self.time.monotonic());
@@ -124,13 +135,60 @@ impl Gossip {
     }
 
     /// See [`Control::align_clock`](crate::Control::align_clock).
-    pub(crate) async fn align_clock(self: &Arc<Self>, me: Member, begin: impl FnOnce(i64) -> i64) {
-        if self.clocks.read().is_none() {
-            self.exchange_clocks().await;
-            self.clocks.change(|clock, now| clock.begin(now, me.incarnation, begin(wall_clock_ns())));
+    pub(crate) async fn align_clock(self: &Arc<Self>, me: Member, stop: Option<Stop>) -> Result<(), End> {
+        self.clocks.stop.get_or_init(|| stop);
+        let started = Instant::now();
+        while self.clocks.read().is_none() {
+            let ballot = self.ballot(self.exchange_clocks().await);
+            if let Some(end) = self.node.watch_end().borrow().clone() {
+                return Err(end);
+            }
+            let Some(own) = self.clocks.vote() else { break };
+            // A deliberate bug that tests the simulation: the process follows its own wall clock.
+            let result =
+                if Bug::FollowOwnClock.is_planted() { Some(own.cluster_ns) } else { ballot.result(started.elapsed()) };
+            let Some(cluster_ns) = result else {
+                tokio::time::sleep(timing::RETRY).await;
+                continue;
+            };
+            let seconds_late = own.cluster_ns.saturating_sub(cluster_ns) / 1_000_000_000;
+            if stop.is_some() && seconds_late > 0 && !ballot.has_majority_for(cluster_ns) {
+                tracing::warn!(
+                    seconds_late,
+                    "no majority of the wall clocks confirms the length of the stop, so times to live and delays may end late"
+                );
+            }
+            self.clocks.change(|clock, now| clock.begin(now, me.incarnation, cluster_ns));
         }
         // Another process may have begun a clock at the same time. This exchange leaves both with the same one.
         self.exchange_clocks().await;
+        Ok(())
+    }
+
+    /// The ballot of this process's vote and those of its peers.
+    fn ballot(&self, mut votes: Vec<Vote>) -> Ballot {
+        votes.extend(self.clocks.vote());
+        let group = self.groups.joined();
+        // At a founding, the map lacks the participants that have not registered yet.
+        let members = group.iter().flat_map(|group| group.members()).map(|peer| peer.name);
+        let names: BTreeSet<_> = self.node.map().nodes().map(|(_, node)| node.name.clone()).chain(members).collect();
+        let voters = group.map(|group| group.voters().iter().filter(|id| **id != group.raft_id).count() + 1);
+        Ballot { votes, nodes: names.len(), voters: voters.unwrap_or(names.len()) }
+    }
+
+    /// The vote of this process, for an answer to a peer. `None` before its registration, and when it has a cluster clock.
+    pub(crate) fn own_vote(&self) -> Option<pb::ClockVote> {
+        let Vote { cluster_ns, saved_ns } = self.clocks.vote()?;
+        Some(pb::ClockVote { cluster: self.node.cluster()?.0.to_vec().into(), cluster_ns, saved_ns })
+    }
+
+    /// The vote in a peer's answer. A release before 0.6.0 may never send a clock or a vote, so it counts as agreeing.
+    fn vote_in(&self, answer: pb::PullMapResponse) -> Option<Vote> {
+        if answer.origin.is_none() {
+            return self.clocks.vote();
+        }
+        let vote = answer.vote.filter(|it| self.node.cluster().is_some_and(|ours| *it.cluster == ours.0))?;
+        Some(Vote { cluster_ns: vote.cluster_ns, saved_ns: vote.saved_ns })
     }
 
     /// The clocks of this process, for a message to a peer. `None` before it has a cluster clock.
@@ -196,8 +254,8 @@ impl Gossip {
         self.clock_skews().into_iter().filter(|(member, skew)| skew.abs() > limit(member).as_secs_f64()).collect()
     }
 
-    /// Exchanges clocks with all living peers at once. Returns when each has answered or timed out.
-    fn exchange_clocks(self: &Arc<Self>) -> BoxFuture<'_, ()> {
+    /// Exchanges clocks with all living peers at once. When each has answered or timed out, returns their present votes.
+    fn exchange_clocks(self: &Arc<Self>) -> BoxFuture<'_, Vec<Vote>> {
         Box::pin(async move {
             let me = self.node.me().map(|me| me.node);
             let mut asking = JoinSet::new();
@@ -207,12 +265,16 @@ impl Gossip {
                 let gossip = self.clone();
                 let peer = node.addresses.peer.clone();
                 asking.spawn(async move {
-                    if let Err(error) = gossip.pull_map(&peer).await {
-                        tracing::debug!(peer, %error, "clocks were not compared");
-                    }
+                    let answer = gossip.ask_for_map(&peer, gossip.node.map().version()).await;
+                    let answer = answer.map_err(|error| tracing::debug!(peer, %error, "clocks were not compared"));
+                    let vote = gossip.vote_in(answer.ok()?)?;
+                    Some(Vote { cluster_ns: gossip.clocks.time.at_start(vote.cluster_ns), ..vote })
                 });
             }
-            asking.join_all().await;
+            let votes = asking.join_all().await;
+            let Timestamp(now_ns) = self.clocks.time.monotonic();
+            let at_present = |vote: Vote| Vote { cluster_ns: vote.cluster_ns.saturating_add_unsigned(now_ns), ..vote };
+            votes.into_iter().flatten().map(at_present).collect()
         })
     }
 }

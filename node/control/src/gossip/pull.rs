@@ -47,6 +47,17 @@ impl Gossip {
     /// Gets the changes of a peer's map since a version, whatever its generation. An older release names none, and counts as
     /// one of this process's generation.
     pub(crate) async fn fetch_map(self: &Arc<Self>, address: &str, since: MapVersion) -> Result<MapDiff, PullError> {
+        let response = self.ask_for_map(address, since).await?;
+        let own = || self.node.map().ancestry().clone();
+        decode_map(&response.diff, response.origin.as_ref(), own).ok_or(PullError::Malformed)
+    }
+
+    /// Asks a peer for the changes of its map, and exchanges clocks with it.
+    pub(super) async fn ask_for_map(
+        self: &Arc<Self>,
+        address: &str,
+        since: MapVersion,
+    ) -> Result<pb::PullMapResponse, PullError> {
         // Read the clocks after the dial, so that the reading is fresh.
         let call = |mut client: Client| async move {
             let address = self.config.addresses.peer.clone();
@@ -55,8 +66,7 @@ impl Gossip {
         let response =
             self.peers.ask(address, timing::CALL, call).await.map_err(|error| PullError::Call(error.to_string()))?;
         self.handle_clocks(response.clocks.as_ref());
-        let own = || self.node.map().ancestry().clone();
-        decode_map(&response.diff, response.origin.as_ref(), own).ok_or(PullError::Malformed)
+        Ok(response)
     }
 }
 
