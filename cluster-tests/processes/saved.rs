@@ -86,26 +86,13 @@ fn leave_only_a_stale_file(specs: &[NodeSpec]) {
 }
 
 #[test]
-fn stale_file_returns_its_data_when_the_other_nodes_were_killed() {
-    let specs = three();
-    leave_only_a_stale_file(&specs);
-    let cluster = Cluster::start_from(&specs, ServedNode::spawn);
-    until_filled(&cluster.nodes[1]);
-    assert_eq!(kept_files(&specs[0]).len(), 1);
-}
-
-#[test]
-fn stale_file_from_last_month_is_kept_and_not_used() {
+fn stale_file_from_last_month_returns_its_data_when_the_other_nodes_were_killed() {
     let specs = three();
     leave_only_a_stale_file(&specs);
     make_old(&file_of(&specs[0]));
-    let content = fs::read(file_of(&specs[0])).unwrap();
     let cluster = Cluster::start_from(&specs, ServedNode::spawn);
-    let kept = file_to_restore(&cluster.nodes[0], "more than an hour old");
-    assert_eq!(cluster.nodes[0].values("price.*", "%k").len(), 0);
-    assert!(fs::read(&kept).unwrap() == content);
-    cluster.nodes[0].run(&["restore", &kept]).wait().with_code(0);
-    until_filled(&cluster.nodes[0]);
+    until_filled(&cluster.nodes[1]);
+    assert_eq!(kept_files(&specs[0]).len(), 1);
 }
 
 #[test]

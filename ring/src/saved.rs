@@ -1,11 +1,9 @@
 //! Decides which copies of a saved file a new process loads.
 //!
 //! A *complete* copy always loads: the map names the process as its holder, so the vbucket has committed nothing that the copy
-//! lacks. Any other copy is *stale*. It may be the best one that an accident has left, but old data can harm: finished jobs run
-//! again, and deleted values return. So a stale copy loads only from a recent file that no process has used. It then is an ordinary
-//! replica outside the ISR.
-
-use std::time::Duration;
+//! lacks. Any other copy is *stale*. It loads as an ordinary replica outside the ISR, because it may be the best one that an
+//! accident has left. Any newer copy wins over it, by epochs and offsets. So the age of a file does not matter, and no wall clock
+//! decides about data.
 
 use broky_proto::id::{ClusterId, Epoch, Lineage, Member, VBucketId};
 use broky_proto::planted::Bug;
@@ -14,9 +12,6 @@ use crate::generation::GenerationId;
 use crate::level::Level;
 use crate::map::{ClusterMap, VBucket};
 use crate::member::BootId;
-
-/// The stale copies of an older file do not load.
-pub const AGE_MAX: Duration = Duration::from_secs(3_600);
 
 /// The facts about a saved file that decide its use.
 #[derive(Clone, Copy, Debug)]
@@ -27,8 +22,6 @@ pub struct Provenance<'a> {
     pub generation: Option<GenerationId>,
     /// That process, and those that have started since without serving.
     pub boots: &'a [BootId],
-    /// The distance between the wall clock at the stop and at this start, in either direction.
-    pub age: Duration,
 }
 
 /// The cluster of a saved file, as a temporary cluster continues it: see
@@ -46,10 +39,8 @@ pub struct Ancestor {
 /// How far a start trusts a saved file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Trust {
-    /// Complete and stale copies load.
+    /// No later process of the node has served. Complete and stale copies load.
     Recent,
-    /// The file is older than [`AGE_MAX`]. Only complete copies load.
-    Old,
     /// A later process of the node has served, or the cluster has removed the node. So no copy is complete, and none loads.
     Used,
     /// The file is from another cluster, or from another side of a split. No copy loads.
@@ -75,8 +66,6 @@ impl Trust {
             Self::Foreign
         } else if !previous.is_some_and(|boot| file.boots.contains(&boot) || boot == BootId::default()) {
             Self::Used
-        } else if file.age > AGE_MAX {
-            Self::Old
         } else {
             Self::Recent
         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use broky_control::Control;
 use broky_proto::id::{ClusterId, NodeId, VBucketId};
+use broky_proto::planted::Bug;
 use broky_ring::clock::Stop;
 use broky_ring::generation::GenerationId;
 use broky_ring::map::ClusterMap;
@@ -61,7 +62,11 @@ impl World {
         let process = self.seats[at].process.as_mut().unwrap();
         let me = process.me().unwrap();
         let age = Duration::from_nanos(process.unix_ns().abs_diff(stop.unix_ns));
-        let trust = Trust::of(Provenance { cluster, generation, boots: &boots, age }, map, process.previous);
+        let mut trust = Trust::of(Provenance { cluster, generation, boots: &boots }, map, process.previous);
+        // A deliberate bug that tests the rule below. The product does not know the age, so the branch is here.
+        if Bug::DiscardOldSave.is_planted() && trust == Trust::Recent && age > Duration::from_hours(1) {
+            trust = Trust::Used;
+        }
         let loads = |id: &VBucketId, log: &mut Log| {
             trust.admit(map.vbucket(*id).unwrap(), me, log.lineage, log.epoch).is_some()
         };

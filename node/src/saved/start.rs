@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use broky_proto::id::ClusterId;
 use broky_ring::clock::Stop;
@@ -22,7 +22,6 @@ use super::file::{SavedFile, boots_in};
 use super::kept::{CUT, KEPT, keep, restore_command};
 use super::{DRAFT, FILE, sync_names};
 use crate::config::StartError;
-use crate::worker::now_unix_ns;
 
 /// Has the boot id of the process that has saved the file, and those of the later processes that have not served.
 const STARTS: &str = "saved.starts";
@@ -36,7 +35,6 @@ pub(crate) struct Saved {
     file: Arc<SavedFile>,
     /// The boot ids in [`STARTS`]. Empty when that file is missing, or belongs to another saved file.
     starts: Vec<BootId>,
-    age: Duration,
 }
 
 impl Saved {
@@ -49,7 +47,7 @@ impl Saved {
 
     /// For a temporary node, which loads all copies of any file.
     pub(super) fn view(file: SavedFile) -> Self {
-        Self { directory: None, file: Arc::new(file), starts: Vec::new(), age: Duration::ZERO }
+        Self { directory: None, file: Arc::new(file), starts: Vec::new() }
     }
 
     /// The cluster that a temporary node continues. `None` for other nodes.
@@ -120,11 +118,11 @@ impl Saved {
         };
         let boots = self.predecessors();
         let cluster = self.file.header.cluster;
-        let provenance = Provenance { cluster, generation: self.generation(), boots: &boots, age: self.age };
+        let provenance = Provenance { cluster, generation: self.generation(), boots: &boots };
         let trust = Trust::of(provenance, map, previous);
         let (loaded, shards) = match trust {
             Trust::Foreign => (Loaded::default(), shards),
-            Trust::Recent | Trust::Old | Trust::Used => load(&self.file, map, trust, shards).await.map_err(failed)?,
+            Trust::Recent | Trust::Used => load(&self.file, map, trust, shards).await.map_err(failed)?,
         };
         let kept = retire(directory).map_err(failed)?;
         if loaded.complete + loaded.stale > 0 {
@@ -141,9 +139,8 @@ impl Saved {
         let cause = match trust {
             Trust::Foreign if cluster == map.cluster() => "are from another generation, as after a split",
             Trust::Foreign => "are from another cluster",
-            Trust::Recent | Trust::Old | Trust::Used if loaded.skipped == 0 => return Ok(shards),
+            Trust::Recent | Trust::Used if loaded.skipped == 0 => return Ok(shards),
             Trust::Recent => "are outdated: their vbuckets have moved to other nodes",
-            Trust::Old => "are outdated: the cluster has continued, and they are more than an hour old",
             Trust::Used => "are outdated: the node has served since it saved them",
         };
         let which = if loaded.complete + loaded.stale > 0 { "some" } else { "the" };
@@ -168,8 +165,7 @@ impl Saved {
         if starts.first() != Some(&file.header.boot) {
             starts.clear();
         }
-        let age = Duration::from_nanos(now_unix_ns().abs_diff(file.header.unix_ns));
-        Ok(Self { directory: Some(directory.to_owned()), file: Arc::new(file), starts, age })
+        Ok(Self { directory: Some(directory.to_owned()), file: Arc::new(file), starts })
     }
 }
 

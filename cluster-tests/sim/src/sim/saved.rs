@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use broky_proto::id::{MapVersion, Member, VBucketId};
 use broky_replication::Log;
@@ -23,8 +22,6 @@ pub(super) struct Saved {
     pub(super) boots: Vec<BootId>,
     /// By how much the cluster clock was ahead of the wall clock.
     pub(super) clock_ahead_ns: i64,
-    /// The wall clock at the stop.
-    unix_ns: i64,
     logs: BTreeMap<VBucketId, Log>,
     survey: Survey,
     /// For each shard: the head and the body of each record, in the order in which they load.
@@ -45,7 +42,6 @@ impl World {
                 by,
                 boots: vec![self.nodes[at].boot],
                 clock_ahead_ns: time.cluster_ns - time.unix_ns,
-                unix_ns: time.unix_ns,
                 logs: BTreeMap::new(),
                 survey: Survey::default(),
                 shards: Vec::new(),
@@ -92,7 +88,7 @@ impl World {
         }
     }
 
-    /// The log of a vbucket in the saved state of a node. `None` when that state is used, or is old by the node's wall clock now.
+    /// The log of a vbucket in the saved state of a node. `None` when that state is used.
     pub(super) fn saved_log(&self, at: usize, vbucket: VBucketId) -> Option<&Log> {
         let saved = self.nodes[at].saved.as_ref().filter(|saved| saved.by.is_some())?;
         saved
@@ -104,13 +100,8 @@ impl World {
     fn trust_in_saved(&self, at: usize, previous: Option<BootId>) -> Option<Trust> {
         let saved = self.nodes[at].saved.as_ref()?;
         let map = self.metadata.map();
-        let age = Duration::from_nanos(self.wall_clock(WorkerId { node: at, shard: 0 }).abs_diff(saved.unix_ns));
         // Splits, and so the generations of files, are in the simulation of the control plane.
-        Some(Trust::of(
-            Provenance { cluster: map.cluster(), generation: None, boots: &saved.boots, age },
-            map,
-            previous,
-        ))
+        Some(Trust::of(Provenance { cluster: map.cluster(), generation: None, boots: &saved.boots }, map, previous))
     }
 
     /// Whether a stopped node of the cluster has the copies of this process.

@@ -131,7 +131,7 @@ fn saved_file_counts_only_in_its_generation_and_the_descendants() {
     let sibling = root.refounded(&bequest(&root, 3, TODAY));
     let boot = BootId([1; 16]);
     let generation = generation_to_save(own.map());
-    let file = Provenance { cluster: own.map().cluster(), generation, boots: &[boot], age: Duration::ZERO };
+    let file = Provenance { cluster: own.map().cluster(), generation, boots: &[boot] };
     let trusts = [own, child, sibling, root].map(|state| Trust::of(file, state.map(), Some(boot)));
     assert_eq!(trusts, [Trust::Recent, Trust::Recent, Trust::Foreign, Trust::Foreign]);
 }

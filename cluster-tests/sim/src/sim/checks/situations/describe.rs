@@ -76,7 +76,6 @@ impl World {
     pub(in crate::sim) fn describe_start(&mut self, trust: Trust, [complete, stale]: [usize; 2]) {
         let file = match trust {
             Trust::Recent => "recent",
-            Trust::Old => "old",
             Trust::Used => "used",
             Trust::Foreign => "foreign",
         };

@@ -102,7 +102,7 @@ impl Kind {
             ],
             Self::Election => &[COPIES, DURING, LOAD],
             Self::Start => &[
-                ("file", &["recent", "old", "used", "foreign"]),
+                ("file", &["recent", "used", "foreign"]),
                 ("complete", &["none", "some"]),
                 ("stale", &["none", "some"]),
                 DURING,
