@@ -72,6 +72,38 @@ fn make_old(path: &Path) {
     fs::write(path, bytes).unwrap();
 }
 
+/// Ends a node that has got SIGTERM, and cuts its file. `keep` gets the sizes of the core and of the file.
+fn cut_after_stop(node: ServedNode, spec: &NodeSpec, keep: impl Fn(u64, u64) -> u64) {
+    let log = node.process.wait().with_code(0).stderr;
+    let (_, size) = log.split_once("groups and sessions bytes=").unwrap();
+    let core_bytes = size.split_whitespace().next().unwrap().parse().unwrap();
+    let file = fs::File::options().write(true).open(file_of(spec)).unwrap();
+    file.set_len(keep(core_bytes, file.metadata().unwrap().len())).unwrap();
+}
+
+/// Three nodes with [`COUNT`] messages that are no values or jobs.
+fn three_with_orders(specs: &[NodeSpec]) -> Cluster {
+    let cluster = Cluster::start_from(specs, ServedNode::spawn);
+    cluster.until_replicated();
+    let lines: String = (0..COUNT).map(|n| format!("order.{n}\tx\n")).collect();
+    cluster.nodes[0].run(&["push", "--keyed"]).finish(lines.as_bytes()).with_code(0);
+    cluster
+}
+
+fn orders_at(node: &ServedNode) -> usize {
+    node.run(&["sub", "order.*", "--from", "earliest", "--until-end"]).wait().text().lines().count()
+}
+
+fn with_memory(memory: &str, spec: &NodeSpec) -> NodeSpec {
+    NodeSpec { memory: Some(memory.to_owned()), workers: Some(1), ..spec.clone() }
+}
+
+/// Pushes 24 MiB of values.
+fn add_values(node: &ServedNode, flags: &[&str]) {
+    let lines: String = (0..48).map(|n| format!("large.{n}\t{}\n", "x".repeat(512 << 10))).collect();
+    node.run(&[&["push", "--keyed", "--retain"], flags].concat()).finish(lines.as_bytes()).with_code(0);
+}
+
 /// The first node saves. The others continue without it, and are killed.
 fn leave_only_a_stale_file(specs: &[NodeSpec]) {
     let mut cluster = Cluster::start_from(specs, ServedNode::spawn);
@@ -155,6 +187,8 @@ fn loaded_file_outlives_a_crash_and_the_logged_command_restores_it() {
     ServedNode::start_from(&spec).stop();
     let node = ServedNode::start_from(&spec);
     let kept = file_to_restore(&node, "before a possible loss");
+    let offer = format!("old: broky restore {kept}\n");
+    until("the status offers the file", || node.operate(&["status"]).text().contains(&offer).then_some(()));
     assert_eq!(node.values("price.*", "%k").len(), 0);
     node.run(&["restore", &kept]).wait().with_code(0);
     until_filled(&node);
@@ -203,6 +237,82 @@ fn disk_without_room_for_the_messages_keeps_values_and_the_newest_jobs() {
 }
 
 #[test]
+fn rolling_restart_with_cut_files_keeps_all_messages() {
+    let specs = three();
+    let mut cluster = three_with_orders(&specs);
+    for spec in &specs {
+        let node = cluster.nodes.remove(0);
+        node.process.signal(Signal::TERM);
+        cut_after_stop(node, spec, |core, _| core);
+        cluster.nodes.push(ServedNode::spawn(spec));
+        cluster.until_ready();
+        cluster.until_replicated();
+    }
+    assert_eq!(orders_at(&cluster.nodes[0]), COUNT);
+    assert_eq!(cluster.status(0)["outlook"]["state"], "well");
+}
+
+#[test]
+fn longest_of_three_old_cut_files_wins() {
+    let specs = three();
+    let cluster = three_with_orders(&specs);
+    cluster.nodes.iter().for_each(|node| node.process.signal(Signal::TERM));
+    for (at, (node, spec)) in cluster.nodes.into_iter().zip(&specs).enumerate() {
+        cut_after_stop(node, spec, |core, whole| if at == 1 { whole - 1 } else { core });
+        make_old(&file_of(spec));
+    }
+    let cluster = Cluster::start_from(&specs, ServedNode::spawn);
+    cluster.until_replicated();
+    // A node that has stopped later can have a newer event of the cluster, and then wins in that one vbucket.
+    assert!(orders_at(&cluster.nodes[0]) > COUNT / 2);
+}
+
+#[test]
+fn status_and_can_stop_warn_of_a_node_that_cannot_save() {
+    let specs = three();
+    let cluster = Cluster::start_from(&specs, ServedNode::spawn);
+    let until_said = |args: &[&str], text: &str| {
+        until(text, || Some(cluster.nodes[0].operate(args)).filter(|it| it.code == Some(0) && it.text().contains(text)))
+    };
+    until_said(&["status"], "next stop      a, b and c would save everything\n");
+    // Root may write to any directory that exists.
+    let directory = specs[1].data_dir.as_ref().unwrap();
+    fs::rename(directory, folder("moved").join("data")).unwrap();
+    until_said(&["status"], "repair or enlarge the disk of b");
+    until_said(&["status", "--can-stop", "b"], "b may stop. Warning: b would save nothing");
+}
+
+#[test]
+fn lower_memory_costs_only_evictable_values() {
+    let spec = saving(small_node("a"));
+    let node = ServedNode::start_from(&with_memory("128MiB", &spec));
+    fill(&node);
+    add_values(&node, &["--evictable"]);
+    node.stop();
+    until_filled(&ServedNode::start_from(&with_memory("32MiB", &spec)));
+}
+
+#[test]
+fn last_copy_that_does_not_fit_ends_the_node_and_loads_with_the_named_memory() {
+    let spec = saving(small_node("a"));
+    let node = ServedNode::start_from(&with_memory("128MiB", &spec));
+    add_values(&node, &[]);
+    node.stop();
+    ServedNode::spawn(&with_memory("16MiB", &spec)).process.wait().with_code(74).saying("a --memory of 37MiB");
+    assert_eq!(ServedNode::start_from(&with_memory("37MiB", &spec)).values("large.*", "%k").len(), 48);
+}
+
+#[test]
+fn lower_memory_does_not_end_a_node_whose_values_others_have() {
+    let specs: Vec<_> = three().iter().map(|spec| with_memory("128MiB", spec)).collect();
+    let mut cluster = Cluster::start_from(&specs, ServedNode::spawn);
+    cluster.until_replicated();
+    add_values(&cluster.nodes[0], &[]);
+    cluster.stop(2);
+    ServedNode::start_from(&with_memory("32MiB", &specs[2])).process.until_said("has loaded its saved copies");
+}
+
+#[test]
 fn stalled_reader_does_not_delay_the_save() {
     /// Without `--save-on-stop`, the node waits this long for the reader.
     const STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -227,10 +337,8 @@ fn jobs_that_a_group_has_just_read_are_in_the_core() {
     let node = ServedNode::start_from(&spec);
     fill(&node);
     node.until_group("backlog_messages", COUNT);
-    let log = node.process.end_by(Signal::TERM).with_code(0).stderr;
-    let (_, size) = log.split_once("groups and sessions bytes=").unwrap();
-    let core_bytes = size.split_whitespace().next().unwrap().parse().unwrap();
-    fs::File::options().write(true).open(file_of(&spec)).unwrap().set_len(core_bytes).unwrap();
+    node.process.signal(Signal::TERM);
+    cut_after_stop(node, &spec, |core, _| core);
     until_filled(&ServedNode::start_from(&spec));
 }
 

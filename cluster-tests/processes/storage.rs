@@ -86,6 +86,24 @@ fn first_start_without_room_ends_with_74_and_leaves_no_database() {
 #[cfg(target_os = "linux")]
 #[test]
 #[ignore = "needs root, to mount a small file system"]
+fn file_from_before_a_crash_gives_way_to_the_next_save() {
+    let disk = Disk::large();
+    let spec = NodeSpec { data_dir: Some(disk.data().into()), ..small_node("a") }.with(&["--save-on-stop"]);
+    let node = ServedNode::start_from(&spec);
+    node.run(&["push", "noise", "--chunk", "raw"]).finish(&vec![b'x'; 16 << 20]).with_code(0);
+    until("the status foresees the cut", || (node.status()["outlook"]["saves"][0]["keeps"] == "core").then_some(()));
+    node.stop();
+    drop(ServedNode::start_from(&spec));
+    let node = ServedNode::start_from(&spec);
+    let lines: String = (0..12).map(|n| format!("value.{n}\t{}\n", "x".repeat(512 << 10))).collect();
+    node.run(&["push", "--keyed", "--retain"]).finish(lines.as_bytes()).with_code(0);
+    node.stop();
+    assert_eq!(ServedNode::start_from(&spec).values("value.*", "%k").len(), 12);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+#[ignore = "needs root, to mount a small file system"]
 fn cluster_on_full_disks_fails_over_and_keeps_its_jobs() {
     let disks = [(); 3].map(|()| Disk::large());
     let by_default = |spec| NodeSpec { workers: None, memory: None, vbuckets: None, ..spec };

@@ -4,10 +4,15 @@
 //! Records follow, each with the lengths of its head and its body, a CRC-32, and
 //! these two. All numbers have four bytes, in little-endian order. An empty record ends a section. The CRC-32 begins with the
 //! position of its record, so it also finds records that are missing or out of order.
+//!
+//! In a container, the cached pages of a file count as memory, and the kernel cannot reclaim dirty ones at once. A node saves and
+//! loads when its memory is full. So the writer and the reader drop their pages as they go.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::Path;
+
+use crate::platform::{drop_pages, fetch_pages};
 
 const VERSION: u32 = 1;
 const START_BYTES: u64 = 16;
@@ -16,12 +21,18 @@ pub(crate) const PREFIX_BYTES: u64 = 12;
 const RECORD_BYTES_MAX: usize = 64 << 20;
 /// Longer records bypass the buffer.
 const BUFFER_BYTES: usize = 32 << 10;
+/// A writer waits for the disk after this many bytes: 8 MiB.
+const DIRTY_BYTES_MAX: u64 = 8 << 20;
+/// A reader caches a *window* of this size: 1 MiB. The kernel would not read ahead for a reader that moves backwards.
+const WINDOW_BYTES: u64 = 1 << 20;
 
 /// Writes a file.
 #[derive(Debug)]
 pub struct Writer {
     file: BufWriter<File>,
     position: u64,
+    /// The disk has the file up to here.
+    synced: u64,
 }
 
 /// Reads and checks a file.
@@ -32,6 +43,8 @@ pub struct Reader {
     pub position: u64,
     pub(crate) version: u32,
     record: Vec<u8>,
+    /// Where the cached window begins.
+    window: u64,
 }
 
 impl Writer {
@@ -43,7 +56,7 @@ impl Writer {
     pub(crate) fn with_version(file: File, kind: &[u8; 12], version: u32) -> io::Result<Self> {
         let mut file = BufWriter::with_capacity(BUFFER_BYTES, file);
         file.write_all(&[&kind[..], &version.to_le_bytes()].concat())?;
-        Ok(Self { file, position: START_BYTES })
+        Ok(Self { file, position: START_BYTES, synced: 0 })
     }
 
     /// Appends a record that is not empty.
@@ -51,7 +64,8 @@ impl Writer {
         let len = |bytes: &[u8]| u32::try_from(bytes.len()).map_err(io::Error::other);
         let prefix = [len(head)?, len(body)?, checksum(self.position, head, body)].map(u32::to_le_bytes);
         self.position += PREFIX_BYTES + (head.len() + body.len()) as u64;
-        [prefix.as_flattened(), head, body].into_iter().try_for_each(|bytes| self.file.write_all(bytes))
+        [prefix.as_flattened(), head, body].into_iter().try_for_each(|bytes| self.file.write_all(bytes))?;
+        if self.position - self.synced >= DIRTY_BYTES_MAX { self.sync() } else { Ok(()) }
     }
 
     /// Appends the empty record.
@@ -67,16 +81,19 @@ impl Writer {
     /// Waits until the disk has all records so far.
     pub(crate) fn sync(&mut self) -> io::Result<()> {
         self.file.flush()?;
-        self.file.get_ref().sync_all()
+        let file = self.file.get_ref();
+        // A backup can go to a pipe.
+        if file.metadata()?.is_file() {
+            file.sync_all()?;
+            drop_pages(file, 0..self.position);
+        }
+        self.synced = self.position;
+        Ok(())
     }
 
     /// Waits until the disk has the file. Returns its size.
-    pub fn finish(self) -> io::Result<u64> {
-        let file = self.file.into_inner()?;
-        if file.metadata()?.is_file() {
-            file.sync_all()?;
-        }
-        Ok(self.position)
+    pub fn finish(mut self) -> io::Result<u64> {
+        self.sync().map(|()| self.position)
     }
 }
 
@@ -95,7 +112,7 @@ impl Reader {
         match u32::from_le_bytes(version) {
             _ if magic.as_flattened() != kind => Err(io::Error::other("it is another kind of file")),
             version if (1..=newest).contains(&version) => {
-                Ok(Self { file, position: START_BYTES, version, record: Vec::new() })
+                Ok(Self { file, position: START_BYTES, version, record: Vec::new(), window: 0 })
             }
             other => Err(io::Error::other(format!("it has version {other}, and this program reads version {newest}"))),
         }
@@ -109,6 +126,7 @@ impl Reader {
 
     /// The head and the body of the next record. `None` at the end of a section.
     pub fn read(&mut self) -> io::Result<Option<(&[u8], &[u8])>> {
+        self.move_window();
         let position = self.position;
         let damaged = || io::Error::other(format!("it is damaged after byte {position}"));
         let mut prefix = [[0; 4]; 3];
@@ -135,6 +153,16 @@ impl Reader {
     pub fn rest(&mut self) -> io::Result<Vec<u8>> {
         let mut rest = Vec::new();
         self.file.by_ref().take(RECORD_BYTES_MAX as u64).read_to_end(&mut rest).map(|_| rest)
+    }
+
+    fn move_window(&mut self) {
+        let window = self.position - self.position % WINDOW_BYTES;
+        let left = std::mem::replace(&mut self.window, window);
+        if window != left {
+            let passed = if left < window { left..window } else { window + WINDOW_BYTES..left + 2 * WINDOW_BYTES };
+            drop_pages(self.file.get_ref(), passed);
+            fetch_pages(self.file.get_ref(), window..window + WINDOW_BYTES);
+        }
     }
 }
 

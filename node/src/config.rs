@@ -78,6 +78,8 @@ pub struct NodeConfig {
     /// A log in memory is lost when its node dies. If a majority of the nodes then dies at once, the metadata cannot
     /// change until all dead nodes have restarted.
     pub data_dir: Option<PathBuf>,
+    /// Whether the caller ends the node with [`crate::Node::stop_and_save`]. The status then judges the disk. Default: no.
+    pub saves_on_stop: bool,
     /// How long a node must be dead before the cluster rebuilds its replicas on other nodes. Default: 5 minutes. With a
     /// longer time, the vbuckets of a dead node lack a replica for longer. With a shorter time, a mere restart may move
     /// much data.
@@ -153,6 +155,7 @@ impl NodeConfig {
             cluster_name: String::new(),
             zone: String::new(),
             data_dir: None,
+            saves_on_stop: false,
             dead_after: DEAD_AFTER,
             workers: None,
             busy_polls: false,

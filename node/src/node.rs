@@ -74,8 +74,7 @@ impl Node {
     pub fn begin(config: NodeConfig) -> Result<Self, StartError> {
         budget(&config, config.shards())?;
         config.access.set_memory(config.memory_bytes).map_err(StartError::Shares)?;
-        let saved =
-            config.data_dir.as_deref().map_or(Ok(None), |directory| Saved::find(directory, config.memory_bytes))?;
+        let saved = config.data_dir.as_deref().map_or(Ok(None), Saved::find)?;
         Self::begin_with(config, saved)
     }
 

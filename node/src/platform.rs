@@ -8,6 +8,9 @@ use std::os::unix::fs::FileExt as _;
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 
+#[cfg(target_os = "linux")]
+use rustix::fs::Advice;
+
 /// The resident memory of this process, in bytes.
 pub(crate) fn resident_bytes() -> u64 {
     memory_stats::memory_stats().map_or(0, |stats| stats.physical_mem as u64)
@@ -34,6 +37,22 @@ pub(crate) fn cores_without_quota() -> Option<usize> {
     return rustix::thread::sched_getaffinity(None).ok()?.count().try_into().ok();
     #[cfg(not(target_os = "linux"))]
     None
+}
+
+/// Drops the clean pages of a file in this range from the page cache, which counts as memory of a container. Only Linux does.
+pub(crate) fn drop_pages(file: &fs::File, bytes: std::ops::Range<u64>) {
+    #[cfg(target_os = "linux")]
+    let _ = rustix::fs::fadvise(file, bytes.start, (bytes.end - bytes.start).try_into().ok(), Advice::DontNeed);
+    #[cfg(not(target_os = "linux"))]
+    let _ = (file, bytes);
+}
+
+/// Begins to read this range of a file into the page cache. Only Linux does.
+pub(crate) fn fetch_pages(file: &fs::File, bytes: std::ops::Range<u64>) {
+    #[cfg(target_os = "linux")]
+    let _ = rustix::fs::fadvise(file, bytes.start, (bytes.end - bytes.start).try_into().ok(), Advice::WillNeed);
+    #[cfg(not(target_os = "linux"))]
+    let _ = (file, bytes);
 }
 
 /// The number of file descriptors that this process has open.

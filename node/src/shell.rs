@@ -28,7 +28,7 @@ use crate::config::{NodeConfig, StartError};
 use crate::gateway::{ClientPort, StandardServices, serve_lobby};
 use crate::limits::CORES;
 use crate::process_memory::Guard;
-use crate::saved::{Saved, keep_reporting};
+use crate::saved::{Saved, keep_reporting, keep_room};
 use crate::task::{AbortOnDrop, spawn};
 use crate::threads::Running;
 use crate::worker::{Ended, FromWorker, InTransit, Inbox, SharedLinks, Start, ToWorker, WorkerConfig};
@@ -96,6 +96,7 @@ impl Shell {
                 let Some((opened, _accepting)) = self.start(clients, report, &mut workers).await else { return };
                 let report_kept = |directory| AbortOnDrop(spawn(keep_reporting(directory, self.control.map())));
                 let _kept = self.config.data_dir.clone().map(report_kept);
+                let _room = self.config.data_dir.clone().map(|directory| AbortOnDrop(spawn(keep_room(directory))));
                 self.serve(&admin, channels.insert(opened)).await;
             };
             tokio::select! {

@@ -97,6 +97,10 @@ pub enum Bug {
     TrustStaleSave,
     /// A start discards each saved copy that may lack a tail, even the last one.
     DiscardStaleSave,
+    /// The files of earlier stops keep their room, although a new save lacks it.
+    KeepOldFiles,
+    /// A file without its oldest messages counts as a whole copy.
+    TrustCutSave,
     /// An MQTT host sends packets before the records behind them are committed.
     SendUnstored,
     /// An MQTT host stores its positions, but not the messages in its queues.
@@ -168,7 +172,7 @@ impl Bug {
     ];
 
     /// Every bug that the simulator of the data plane can plant.
-    pub const ALL: [Self; 53] = [
+    pub const ALL: [Self; 55] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -208,6 +212,8 @@ impl Bug {
         Self::SaveCommittedOnly,
         Self::TrustStaleSave,
         Self::DiscardStaleSave,
+        Self::KeepOldFiles,
+        Self::TrustCutSave,
         Self::SendUnstored,
         Self::ForgetQueues,
         Self::ForgetReceived,
@@ -267,6 +273,8 @@ impl Bug {
             Self::SaveCommittedOnly => "save-committed-only",
             Self::TrustStaleSave => "trust-stale-save",
             Self::DiscardStaleSave => "discard-stale-save",
+            Self::KeepOldFiles => "keep-old-files",
+            Self::TrustCutSave => "trust-cut-save",
             Self::SendUnstored => "send-unstored",
             Self::ForgetQueues => "forget-queues",
             Self::ForgetReceived => "forget-received",

@@ -4,7 +4,8 @@
 //! ([`Survey`]). The replica with the best copy *opens* the lineage ([`crate::Replica::open`]).
 //!
 //! The best copy is the one that raft would elect: the newest epoch wins, and then the longest log. Epochs rise across
-//! lineages, so this also orders the copies of different lineages.
+//! lineages, so this also orders the copies of different lineages. When that copy is from a cut file, another one can have the same
+//! newest messages and more of the older ones. That one wins instead.
 //!
 //! Source: the unclean recovery of KIP-966 (Kafka).
 
@@ -34,8 +35,16 @@ impl Survey {
     /// The candidate with the best copy. `None` when no copy is better than `own`.
     #[must_use]
     pub fn better_than(&self, own: &LogSummary, is_candidate: impl Fn(Member) -> bool) -> Option<Member> {
-        let better = self.copies.iter().filter(|(member, copy)| is_candidate(*member) && rank(copy) > rank(own));
-        better.max_by_key(|(member, copy)| (rank(copy), *member)).map(|(member, _)| *member)
+        let candidates = || self.copies.iter().filter(|(member, _)| is_candidate(*member));
+        let newer = candidates().filter(|(_, copy)| rank(copy) > rank(own));
+        let newer = newer.max_by_key(|(member, copy)| (rank(copy), *member));
+        let newest = newer.map_or(own, |(_, copy)| copy);
+        if !newest.is_cut {
+            return newer.map(|(member, _)| *member);
+        }
+        // `None` sorts first, so the leader's own copy wins a tie.
+        let all = candidates().map(|(member, copy)| (Some(*member), copy)).chain([(None, own)]);
+        all.filter(|(_, copy)| copy.ends_like(newest)).min_by_key(|(member, copy)| (copy.start, *member))?.0
     }
 
     /// The offset below which some replica knows that the messages of `own` are committed.
@@ -50,6 +59,12 @@ impl LogSummary {
     #[must_use]
     pub fn is_usable(&self) -> bool {
         self.newest_epoch() > Epoch::default() && !self.lacks_values
+    }
+
+    /// Whether this copy has the same newest messages as `other`, although it may have missed an epoch without messages.
+    fn ends_like(&self, other: &Self) -> bool {
+        let is_same_commit = self.lineage == other.lineage && [self.high_watermark, self.end] == [other.end; 2];
+        rank(self) == rank(other) || self.is_usable() && is_same_commit
     }
 
     fn newest_epoch(&self) -> Epoch {

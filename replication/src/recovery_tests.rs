@@ -65,6 +65,22 @@ fn copy_without_its_older_values_wins_only_over_an_empty_one() {
 }
 
 #[test]
+fn cut_copy_wins_only_with_newer_or_more_messages() {
+    let cut = |end, to| {
+        let mut replica = copy(&[(1, end)], end);
+        replica.note_synced(Epoch(2));
+        replica.cut(Offset(to));
+        replica.summary()
+    };
+    assert_eq!(better(&cut(9, 8), &[cut(9, 5), cut(9, 3)]), Some(member(2)));
+    assert_eq!(better(&cut(9, 3), &[cut(9, 3), cut(9, 8)]), None);
+    let whole = copy(&[(1, 9)], 9).summary();
+    assert_eq!(better(&cut(9, 3), std::slice::from_ref(&whole)), Some(member(1)), "the newer epoch has no message");
+    assert_eq!(better(&whole, &[cut(9, 3)]), None);
+    assert_eq!(better(&whole, &[cut(10, 3)]), Some(member(1)));
+}
+
+#[test]
 fn synced_copy_without_messages_beats_an_older_log() {
     let evicted = LogSummary { start: Offset(8), end: Offset(8), synced: Epoch(3), ..LogSummary::default() };
     assert_eq!(better(&copy(&[(1, 9)], 5).summary(), &[evicted]), Some(member(1)));

@@ -52,6 +52,8 @@ pub struct Replica {
     role: Role,
     /// See [`LogSummary::synced`].
     synced: Epoch,
+    /// See [`LogSummary::is_cut`].
+    is_cut: bool,
 }
 
 impl Replica {
@@ -64,14 +66,16 @@ impl Replica {
             dedup: Dedup::default(),
             role: Role::Idle,
             synced: Epoch::default(),
+            is_cut: false,
         }
     }
 
     /// A replica without a role that continues a saved log. `None` when the bounds are out of order.
     #[must_use]
     pub fn reopen(summary: LogSummary) -> Option<Self> {
-        let LogSummary { lineage, start, end, epochs, high_watermark, holes, synced, lacks_values: _ } = summary;
-        let mut replica = Self { epochs, synced, ..Self::new(lineage, start) };
+        let LogSummary { lineage, start, end, epochs, high_watermark, holes, synced, is_cut, lacks_values: _ } =
+            summary;
+        let mut replica = Self { epochs, synced, is_cut, ..Self::new(lineage, start) };
         for hole in holes {
             if hole.is_empty() || hole.start < replica.log.end() {
                 return None;
@@ -86,6 +90,12 @@ impl Replica {
         is_ordered.then_some(replica)
     }
 
+    /// Removes the committed messages below `to` from a reopened log, because its file lacks them.
+    pub fn cut(&mut self, to: Offset) {
+        self.is_cut |= to > self.log.start() && !Bug::TrustCutSave.is_planted();
+        self.evict(to);
+    }
+
     /// Becomes the leader of `epoch`. All messages in the log stay, because the previous leader may have committed them
     /// without this replica knowing it. They are committed again in the new epoch.
     ///
@@ -93,6 +103,7 @@ impl Replica {
     /// When `epoch` is not above every epoch of the log.
     pub fn lead(&mut self, epoch: Epoch, me: Member, isr: Isr) {
         self.epochs.begin(epoch, self.log.end());
+        self.is_cut = false;
         // A deliberate bug that tests the simulator: the new leader forgets the producers, so retries of stored
         // messages look new.
         if Bug::ForgetProducers.is_planted() {
@@ -145,6 +156,7 @@ impl Replica {
         }
         self.log.continue_in(lineage);
         self.synced = epoch;
+        self.is_cut = false;
         let end = self.log.end();
         self.leader_mut().into_iter().for_each(|leader| leader.end_survey(end));
         self.advance_high_watermark();
@@ -196,6 +208,7 @@ impl Replica {
             holes: self.log.holes().to_vec(),
             synced: self.synced,
             lacks_values: false,
+            is_cut: self.is_cut,
         }
     }
 
@@ -258,6 +271,7 @@ impl Replica {
             return Err(AttachError::Short { next, end });
         }
         following.is_attached = true;
+        self.is_cut = false;
         self.log.continue_in(lineage);
         match attachment {
             Attachment::Keep { to } => {

@@ -12,6 +12,7 @@
 //! - [`lineage`] keeps offsets unique when a vbucket loses all its copies and starts a new log.
 //! - [`loss`] records these losses for the status.
 //! - [`saved`] decides which copies of a saved file a new process loads.
+//! - [`disk`] decides which saved files give way when a disk lacks room.
 //! - [`majority`] decides how the survivors replace a raft group that has lost its majority.
 //! - [`generation`] decides what a process does when it meets a later or a rival raft group of its cluster.
 //! - [`level`] says which features all nodes know.
@@ -24,6 +25,7 @@
 pub mod calm;
 pub mod clock;
 pub mod command;
+pub mod disk;
 pub mod generation;
 pub mod gossip;
 pub mod health;

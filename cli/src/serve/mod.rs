@@ -209,6 +209,7 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     config.zone = args.zone.clone();
     config.data_dir = args.data_dir.clone();
     if args.save_on_stop && args.data_dir.is_some() {
+        config.saves_on_stop = true;
         config.stop_timeout = STOP_BEFORE_SAVE;
     }
     config.dead_after = Duration::from_secs(args.dead_after);

@@ -41,6 +41,7 @@ BUGS_OF_DESK = ("erode-backlog", "seek-drops-parked", "drop-by-age", "unfenced-d
 BUGS_OF_CREW = ("blame-taken-neighbours", "suspects-stop-queue")
 BUGS_OF_FAIR = ("forget-places", "keep-turn")
 BUGS_OF_STOPS = ("save-committed-only", "trust-stale-save")
+BUGS_OF_DISKS = ("keep-old-files", "trust-cut-save")
 BUGS_OF_TEAMS = ("evict-across-shares", "backlog-takes-share")
 BUGS_OF_ACCIDENTS = ("discard-survivor", "discard-stale-save")
 BUGS_OF_MQTT = ("send-unstored", "forget-queues", "forget-received", "new-host-producer", "forget-holders")
@@ -56,6 +57,7 @@ BUGS_FOR_RULES = (
     *BUGS_OF_CREW,
     *BUGS_OF_FAIR,
     *BUGS_OF_STOPS,
+    *BUGS_OF_DISKS,
     *BUGS_OF_TEAMS,
     *BUGS_OF_ACCIDENTS,
     *BUGS_OF_MQTT,
@@ -108,6 +110,7 @@ OPTIONS = {
     "unfenced-delivery": f"{DESK} min_isr=2 kill_every_ms=0 stop_every_ms=0 isolate_every_ms=2000 seconds=20",
     **dict.fromkeys(BUGS_OF_SHOP, f"{LIGHT} shop_every_ms=50 stop_every_ms=0 step_every_ms=1000 kill_every_ms=3000"),
     **dict.fromkeys(BUGS_OF_STOPS, f"{LIGHT} shop_every_ms=0 stop_every_ms=1000 step_every_ms=0 kill_every_ms=3000"),
+    **dict.fromkeys(BUGS_OF_DISKS, f"{LIGHT} shop_every_ms=0 stop_every_ms=1500 step_every_ms=0 odd_save_per_mille=900"),
     **dict.fromkeys(BUGS_OF_MQTT, f"{LIGHT} {BUSY_MQTT}"),
     "send-unstored": f"{LIGHT} {BUSY_MQTT} {ISOLATED}",
     "forget-holders": f"{LIGHT} {BUSY_MQTT} mqtt_varied=1",

@@ -73,7 +73,8 @@ fn long_catch_up_on_a_narrow_link_counts_as_progress() {
 
 #[test]
 fn leader_that_has_reached_no_follower_does_not_have_the_best_copy() {
-    assert_eq!(sim::run(&Options::small(85_002_391), How::default()).failure, None);
+    let options = Options { odd_save_per_mille: 0, ..Options::small(85_002_391) };
+    assert_eq!(sim::run(&options, How::default()).failure, None);
 }
 
 #[test]
@@ -255,6 +256,7 @@ fn teams_keep_their_shares_in_every_case() {
         desk_every_ms: 0,
         mqtt_clients: 0,
         teams_every_ms: 50,
+        odd_save_per_mille: 0,
         ..Options::small(seed)
     };
     for report in on_all_cores(0..30, |seed| sim::run(&with_teams(seed), How::default())) {
@@ -308,6 +310,7 @@ fn workers_with_many_handlers_keep_their_rules_in_every_case() {
         crew_fair: u64::from(seed >= 40),
         majority_every_ms: 0,
         seconds: 20,
+        odd_save_per_mille: 0,
         ..Options::small(seed)
     };
     for report in on_all_cores(0..60, |seed| sim::run(&with_crew(seed), How::default())) {

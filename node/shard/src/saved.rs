@@ -6,7 +6,8 @@
 //! 2. The uncommitted blocks, because a follower learns of a commit late.
 //! 3. The *history*: the committed blocks, newest first. Nodes stop at different times, so a group may not have read the last jobs.
 //!
-//! The history may end anywhere. A [`Survey`] finds how far it reaches, and the loader treats all older messages as evicted.
+//! The history may end anywhere. A [`Survey`] finds how far it reaches, and the loader marks a log that lacks older messages as
+//! *cut*. A leader that has those messages sends its whole log again.
 //!
 //! **Invariant:** a loaded replica has the offsets, epochs, values and producers that its process had at its end. To the other
 //! nodes it is a replica that was paused, so the usual rules decide which log wins. [`broky_ring::saved`] decides whether it loads.
@@ -116,6 +117,9 @@ pub(crate) struct SavedLog {
     /// See [`RetryKeys::encode`].
     #[prost(fixed64, repeated, tag = "11")]
     retry_keys: Vec<u64>,
+    /// See [`LogSummary::is_cut`].
+    #[prost(bool, tag = "12")]
+    is_cut: bool,
 }
 
 /// The records of each log and its values.
@@ -192,7 +196,7 @@ impl Sum for Loaded {
 
 impl SavedLog {
     fn of(replica: &Replica) -> Self {
-        let LogSummary { lineage, start, mut end, mut epochs, holes, synced, .. } = replica.summary();
+        let LogSummary { lineage, start, mut end, mut epochs, holes, synced, is_cut, .. } = replica.summary();
         if Bug::SaveCommittedOnly.is_planted() {
             end = replica.log().high_watermark();
             epochs.truncate(end);
@@ -207,6 +211,7 @@ impl SavedLog {
             has_forgotten: replica.dedup().has_forgotten(),
             retry_keys: replica.dedup().retry_keys().encode(),
             has_values: true,
+            is_cut,
             synced: Some(synced.0),
             holes: holes.iter().flat_map(|hole| [hole.start.0, hole.end.0]).collect(),
         }
@@ -224,6 +229,7 @@ impl SavedLog {
             holes: self.holes.as_chunks().0.iter().map(|&[from, to]| Offset(from)..Offset(to)).collect(),
             synced: Epoch(self.synced.unwrap_or_default()),
             lacks_values: !self.has_values,
+            is_cut: self.is_cut,
         })?;
         let producers = self.producers.into_iter().map(decode_producer).collect::<Result<_, _>>().ok()?;
         replica.restore_producers(producers, self.has_forgotten);

@@ -82,6 +82,48 @@ pub struct Outlook {
     pub shortages: Vec<Shortage>,
     /// The living nodes that did not answer. `shortages` has their answers of the last minute, if any.
     pub silent: Vec<String>,
+    /// `saves` in words. Empty when no node saves.
+    pub next_stop: String,
+    /// The result of a planned stop, for each node that saves and has answered.
+    pub saves: Vec<Save>,
+    /// The files with values or jobs that the cluster may lack.
+    pub saved_files: Vec<SavedFile>,
+}
+
+/// The data that a node would save if it stopped now.
+#[derive(Clone, Default, Serialize, Deserialize, Debug)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Save {
+    /// The name of the node.
+    pub node: String,
+    /// `all`, `core` or `nothing`. With `core`, the node keeps its values and jobs, but not its oldest messages.
+    pub keeps: String,
+    /// The same in words, with the cause.
+    pub summary: String,
+    /// The estimated size of the whole file.
+    pub needed_bytes: u64,
+}
+
+impl Save {
+    pub(crate) const ALL: &str = "all";
+    pub(crate) const CORE: &str = "core";
+    pub(crate) const NOTHING: &str = "nothing";
+}
+
+/// A file of a planned stop.
+#[derive(Clone, Default, Serialize, Deserialize, Debug)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct SavedFile {
+    /// The name of the node that has the file.
+    pub node: String,
+    /// The time since the stop.
+    pub age_seconds: u64,
+    /// Whether the node has yet to join its cluster. It then renames the file, and loads the copies that count.
+    pub is_pending: bool,
+    /// The command that adds the file's values and jobs to a cluster. Run it on the node's machine.
+    pub command: String,
 }
 
 /// A limit that rejects or drops the data of users.

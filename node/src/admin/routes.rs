@@ -193,7 +193,7 @@ async fn status(admin: Arc<Admin>, _: Call) -> Answer {
     let Some(workers) = admin.ask_workers(ToWorker::Stats).await else { return unresponsive() };
     let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
     let cluster = admin.cluster(&Recovery::sum(workers.iter().map(|worker| worker.recovery.clone())));
-    let outlook = admin.outlook(&cluster).await;
+    let outlook = admin.outlook_with_files(&cluster).await;
     let status = json::Status {
         name: admin.name.clone(),
         cluster_id: cluster.cluster_id.clone(),
@@ -229,9 +229,12 @@ async fn logs(admin: Arc<Admin>, _: Call) -> Answer {
 /// Reports whether the cluster tolerates a stop of the node called `name`. The status is 200 if the node may stop. It
 /// is 409, with the reasons, if the node must not stop.
 async fn can_stop(admin: Arc<Admin>, Call { name, .. }: Call) -> Answer {
-    match admin.control.may_stop(&name).await {
-        Ok(verdict) if verdict.obstacles.is_empty() => Answer::text(StatusCode::OK, format_args!("{name} may stop")),
-        Ok(verdict) => Answer::text(StatusCode::CONFLICT, format_args!("{name} must not stop: {verdict}")),
+    let (verdict, warning) = tokio::join!(admin.control.may_stop(&name), admin.warning_before_stop());
+    match verdict {
+        Ok(verdict) if verdict.obstacles.is_empty() => {
+            Answer::text(StatusCode::OK, format_args!("{name} may stop{warning}"))
+        }
+        Ok(verdict) => Answer::text(StatusCode::CONFLICT, format_args!("{name} must not stop: {verdict}{warning}")),
         Err(error @ NoVerdict::UnknownNode) => Answer::text(StatusCode::NOT_FOUND, error),
         Err(error @ NoVerdict::NoLeader) => Answer::text(StatusCode::SERVICE_UNAVAILABLE, error),
     }

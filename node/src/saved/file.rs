@@ -10,7 +10,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
-use broky_proto::id::ClusterId;
+use broky_proto::id::{ClusterId, MapVersion};
 use broky_ring::generation::GenerationId;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
@@ -32,7 +32,7 @@ pub(super) struct Header {
     /// The cluster clock and the wall clock at the stop.
     pub(super) cluster_ns: i64,
     pub(super) unix_ns: i64,
-    /// The node's `--memory`, and the part of it that no eviction could free.
+    /// The node's `--memory`, and the part of it that values and groups use.
     pub(super) memory_bytes: usize,
     pub(super) retained_bytes: usize,
     /// See [`broky_ring::saved::lineage_sum`]. Version 1 lacks it, and 0 is never too high.
@@ -44,6 +44,15 @@ pub(super) struct Header {
     /// See [`broky_ring::saved::generation_to_save`]. Files of 0.5.0 and older lack it.
     #[serde(default)]
     pub(super) generation: Option<GenerationId>,
+    /// The evictable part of `retained_bytes`. Files of 0.6.0 and older lack this field and the next ones.
+    #[serde(default)]
+    pub(super) evictable_bytes: usize,
+    /// See [`broky_ring::disk::has_peers`].
+    #[serde(default)]
+    pub(super) has_peers: bool,
+    /// A process with a higher incarnation has started after the stop.
+    #[serde(default)]
+    pub(super) map_version: MapVersion,
 }
 
 /// A checked file.
@@ -85,7 +94,15 @@ pub(super) fn write_core(file: File, header: &Header, shards: &[Shard]) -> io::R
 
 /// The size of the core's records, without the header.
 pub(super) fn core_bytes(shards: &[Shard]) -> u64 {
-    let records = shards.iter().flat_map(|shard| shard.saved_state().chain(shard.saved_uncommitted()));
+    bytes_of(shards.iter().flat_map(|shard| shard.saved_state().chain(shard.saved_uncommitted())))
+}
+
+/// The size of the history's records.
+pub(super) fn history_bytes(shards: &[Shard]) -> u64 {
+    bytes_of(shards.iter().flat_map(Shard::saved_history))
+}
+
+fn bytes_of<'a>(records: impl Iterator<Item = SavedRecord<'a>>) -> u64 {
     records.map(|record| PREFIX_BYTES + (record.head.len() + record.body.len()) as u64).sum()
 }
 
@@ -119,6 +136,17 @@ impl Header {
 impl SavedFile {
     /// Reads the whole file. Fails when the file is damaged, or is cut within its core.
     pub(super) fn check(path: &Path) -> io::Result<Self> {
+        let (mut file, mut reader) = Self::check_core(path)?;
+        if file.core_end.is_some() {
+            file.check_history(&mut reader)?;
+        } else {
+            file.later_boots = boots_in(&reader.rest()?).collect();
+        }
+        Ok(file)
+    }
+
+    /// Reads a file up to its history.
+    pub(super) fn check_core(path: &Path) -> io::Result<(Self, Reader)> {
         let mut reader = Reader::open_up_to(path, MAGIC, VERSION)?;
         let header = Header::read(&mut reader)?;
         let has_history = reader.version > 1;
@@ -131,13 +159,7 @@ impl SavedFile {
         }
         let core_end = has_history.then_some(reader.position);
         let path = path.to_owned();
-        let mut file = Self { path, header, survey, core_end, is_cut: false, later_boots: Vec::new(), shards };
-        if has_history {
-            file.check_history(&mut reader)?;
-        } else {
-            file.later_boots = boots_in(&reader.rest()?).collect();
-        }
-        Ok(file)
+        Ok((Self { path, header, survey, core_end, is_cut: false, later_boots: Vec::new(), shards }, reader))
     }
 
     /// Loads the copies that count into a new shard.

@@ -9,18 +9,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use broky_proto::id::ClusterId;
+use broky_proto::id::{ClusterId, Member};
 use broky_ring::clock::Stop;
+use broky_ring::disk::{Size, may_inherit};
 use broky_ring::generation::GenerationId;
-use broky_ring::map::ClusterMap;
+use broky_ring::map::{ClusterMap, VBucket};
 use broky_ring::member::BootId;
 use broky_ring::saved::{Ancestor, Provenance, Trust};
-use broky_shard::{Loaded, Outbox, Shard};
+use broky_shard::{Loaded, Outbox, Shard, ShardConfig};
 use tokio::task::spawn_blocking;
 
 use super::file::{SavedFile, boots_in};
-use super::kept::{CUT, KEPT, keep, restore_command};
-use super::{DRAFT, FILE, sync_names};
+use super::kept::{CUT, KEPT, give_way, keep, restore_command};
+use super::{DRAFT, FILE, free_bytes, sync_names};
 use crate::config::StartError;
 
 /// Has the boot id of the process that has saved the file, and those of the later processes that have not served.
@@ -38,10 +39,11 @@ pub(crate) struct Saved {
 }
 
 impl Saved {
-    /// Checks the file in a data directory, for a node with this memory. `None` when there is no file.
-    pub(crate) fn find(directory: &Path, memory_bytes: usize) -> Result<Option<Self>, StartError> {
+    /// Checks the file in a data directory, and makes room for the control log. `None` when there is no file.
+    pub(crate) fn find(directory: &Path) -> Result<Option<Self>, StartError> {
+        give_way(directory, free_bytes(directory), Size::default(), |_| false);
         let path = directory.join(FILE);
-        let found = path.exists().then(|| Self::check(directory, memory_bytes)).transpose();
+        let found = path.exists().then(|| Self::check(directory)).transpose();
         found.map_err(|source| StartError::Saved { path, source })
     }
 
@@ -59,7 +61,8 @@ impl Saved {
     /// Keeps the file of an interrupted save. Call this when the process holds the lock of the directory.
     pub(crate) fn keep_draft(directory: &Path) {
         if directory.join(DRAFT).exists() {
-            let file = keep(directory, DRAFT, CUT).unwrap_or_else(|_| directory.join(DRAFT));
+            let extension = if SavedFile::check_core(&directory.join(DRAFT)).is_ok() { KEPT } else { CUT };
+            let file = keep(directory, DRAFT, extension).unwrap_or_else(|_| directory.join(DRAFT));
             tracing::warn!(
                 file = %file.display(),
                 "the last process has ended before it had saved its copies, so this one starts without them"
@@ -69,8 +72,7 @@ impl Saved {
 
     /// The processes from which this one may inherit.
     pub(crate) fn predecessors(&self) -> Vec<BootId> {
-        let later = self.file.later_boots.iter().chain(self.starts.iter().skip(1));
-        later.rev().take(BOOTS_MAX).copied().chain([self.file.header.boot]).collect()
+        if may_inherit(self.file.is_cut, self.file.header.has_peers) { self.boots() } else { Vec::new() }
     }
 
     /// The generation in which the file was saved, if the file names it.
@@ -116,10 +118,13 @@ impl Saved {
             }
             return Ok(shards);
         };
-        let boots = self.predecessors();
+        let boots = self.boots();
         let cluster = self.file.header.cluster;
         let provenance = Provenance { cluster, generation: self.generation(), boots: &boots };
         let trust = Trust::of(provenance, map, previous);
+        if let Some((shard, _)) = shards.first() {
+            self.check_memory(map, trust, shard.config()).map_err(failed)?;
+        }
         let (loaded, shards) = match trust {
             Trust::Foreign => (Loaded::default(), shards),
             Trust::Recent | Trust::Used => load(&self.file, map, trust, shards).await.map_err(failed)?,
@@ -133,7 +138,7 @@ impl Saved {
                 "the node has loaded its saved copies"
             );
             if self.file.is_cut {
-                tracing::warn!("the save was cut short, so the oldest messages of the file are evicted");
+                tracing::warn!("the save was cut short: its oldest messages are lost unless another node has them");
             }
         }
         let cause = match trust {
@@ -151,16 +156,39 @@ impl Saved {
         Ok(shards)
     }
 
-    fn check(directory: &Path, memory_bytes: usize) -> io::Result<Self> {
-        let file = SavedFile::check(&directory.join(FILE))?;
-        // By default, a backlog may take a quarter of the memory.
-        let needed = file.header.memory_bytes.min(file.header.retained_bytes.saturating_mul(4));
-        if memory_bytes < needed {
-            return Err(io::Error::other(format!(
-                "its values and jobs need a --memory of {}MiB",
-                needed.div_ceil(1 << 20)
-            )));
+    /// The process that has saved the file, and those that have started since without serving.
+    fn boots(&self) -> Vec<BootId> {
+        let later = self.file.later_boots.iter().chain(self.starts.iter().skip(1));
+        later.rev().take(BOOTS_MAX).copied().chain([self.file.header.boot]).collect()
+    }
+
+    /// Fails when the values and jobs do not fit, and may be the last copies. A kill for lack of memory would then lose them.
+    ///
+    /// History and evictable values give way. And without its file, the node would copy the same data from the other nodes.
+    fn check_memory(&self, map: &ClusterMap, trust: Trust, config: &ShardConfig) -> io::Result<()> {
+        let header = &self.file.header;
+        let lasting_bytes = header.retained_bytes.saturating_sub(header.evictable_bytes);
+        // The allocator, the coordinators and new messages need room too.
+        let needed_bytes = header.memory_bytes.min(lasting_bytes.saturating_add(lasting_bytes / 2));
+        let is_last_copy = |vbucket: &VBucket| {
+            let holders = || vbucket.isr.iter().chain(&vbucket.eligible);
+            let is_behind = holders().all(|holder| *holder != config.me);
+            // After a stop of all nodes, another holder may be about to fail here too.
+            let serves = |other: &Member| is_behind || other.incarnation.0 <= header.map_version.0;
+            trust.admit(vbucket, config.me, vbucket.lineage, vbucket.epoch).is_some()
+                && !holders().any(|other| *other != config.me && map.is_alive(*other) && serves(other))
+        };
+        if config.memory.limit_bytes() >= needed_bytes || !map.vbuckets().any(|(_, vbucket)| is_last_copy(vbucket)) {
+            return Ok(());
         }
+        Err(io::Error::other(format!(
+            "it may have the last copies of values and jobs, which do not fit. Start the node with a --memory of {}MiB",
+            needed_bytes.div_ceil(1 << 20)
+        )))
+    }
+
+    fn check(directory: &Path) -> io::Result<Self> {
+        let file = SavedFile::check(&directory.join(FILE))?;
         let mut starts: Vec<_> = boots_in(&fs::read(directory.join(STARTS)).unwrap_or_default()).collect();
         if starts.first() != Some(&file.header.boot) {
             starts.clear();

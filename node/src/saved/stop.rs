@@ -1,6 +1,7 @@
 //! Writes the saved file at a stop, and deletes the kept files that it supersedes.
 //!
 //! The new file *supersedes* a kept one when all its copies are complete, and the cluster has lost no message between the two.
+//! Other kept files give way only when the disk lacks room. Until the new core is on the disk, they give way only to that core.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -9,18 +10,19 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use broky_control::{Control, End};
+use broky_ring::disk::{SPARE_BYTES, Size, has_peers};
 use broky_ring::map::ClusterMap;
 use broky_ring::saved::{generation_to_save, holds_all_its_copies, lineage_sum};
 use broky_shard::{Outbox, Shard};
 
-use super::file::{Header, SavedFile, core_bytes, write_core, write_history};
-use super::kept::{CUT, KEPT, Kept, keep};
-use super::{DRAFT, FILE, sync_names};
+use super::file::{Header, core_bytes, history_bytes, write_core, write_history};
+use super::kept::{KEPT, Kept, give_way, keep};
+use super::{DRAFT, FILE, free_bytes, sync_names};
 use crate::checked_file::Writer;
 use crate::worker::now_unix_ns;
 
-/// A history that has filled the disk leaves this much room, because the next start needs some for the control log.
-const SPARE_BYTES: u64 = 4 << 20;
+/// The room for the header, and for the partly filled blocks of the disk.
+const SLACK_BYTES: u64 = 64 << 10;
 
 /// Writes the file. After a failure there is none, and the draft takes no room.
 ///
@@ -46,12 +48,16 @@ pub(crate) fn save(directory: &Path, control: &Control, map: &ClusterMap, mut sh
         lineages: lineage_sum(map, |id| shards.iter().find_map(|shard| shard.final_lineage(id))),
         vbuckets: Some(config.vbuckets.get().into()),
         generation: generation_to_save(&newest),
+        evictable_bytes: shards.iter().map(|shard| shard.delivery().retained().evictable().bytes()).sum(),
+        has_peers: has_peers(&newest, config.me.node),
+        map_version: newest.version(),
     };
     let is_complete = holds_all_its_copies(map, config.me) && header.lineages == lineage_sum(&newest, |_| None);
-    let mut superseded = Kept::all(directory, &[KEPT, CUT]);
-    superseded.retain(|file| is_complete && file.is_covered_by(&newest));
+    let is_superseded = |file: &Kept| is_complete && file.is_covered_by(&newest);
+    let mut superseded = Kept::all(directory);
+    superseded.retain(is_superseded);
 
-    let writer = write_draft(directory, &header, &shards, &superseded)?;
+    let writer = write_draft(directory, &header, &shards, is_superseded)?;
     let core_end = writer.position();
     // In a recovery, the copies of an abandoned side of a split could win over those of the kept side. So no start loads them.
     let is_abandoned = *control.ended().borrow() == Some(End::Abandoned);
@@ -61,7 +67,10 @@ pub(crate) fn save(directory: &Path, control: &Control, map: &ClusterMap, mut sh
         seconds = started.elapsed().as_secs_f32(),
         "the node has saved its values, groups and sessions"
     );
-    delete(&superseded);
+    // A file that stays only takes room.
+    superseded.iter().for_each(|file| drop(fs::remove_file(&file.path)));
+    let history = Size { core_bytes: 0, history_bytes: history_bytes(&shards) };
+    give_way(directory, free_bytes(directory), history, is_superseded);
     match write_history(writer, &shards) {
         Ok(bytes) => tracing::info!(bytes, seconds = started.elapsed().as_secs_f32(), "the node has saved its copies"),
         Err(error) => {
@@ -82,36 +91,31 @@ fn name_for_next_start(directory: &Path) -> io::Result<PathBuf> {
     sync_names(directory).map(|()| path)
 }
 
-/// Writes the core. When the disk is full, the superseded files give way: first their histories, and then their cores.
-fn write_draft(directory: &Path, header: &Header, shards: &[Shard], superseded: &[Kept]) -> io::Result<Writer> {
+/// Makes room for the core, and writes it.
+fn write_draft(
+    directory: &Path,
+    header: &Header,
+    shards: &[Shard],
+    is_superseded: impl Fn(&Kept) -> bool,
+) -> io::Result<Writer> {
     let draft = directory.join(DRAFT);
+    let core = Size { core_bytes: core_bytes(shards) + SLACK_BYTES, history_bytes: 0 };
     // An error has the number of bytes for which the disk had room.
-    let attempt = || {
+    let attempt = |free_bytes| {
+        give_way(directory, free_bytes, core, &is_superseded);
         let file = File::options().write(true).create_new(true).mode(0o600).open(&draft).map_err(|error| (error, 0))?;
         write_core(file, header, shards).map_err(|error| {
-            let room_bytes = len_of(&draft);
+            let room_bytes = fs::metadata(&draft).map_or(0, |it| it.len());
             drop(fs::remove_file(&draft));
             (error, room_bytes)
         })
     };
-    let mut written = attempt();
-    if written.as_ref().is_err_and(|(error, _)| is_full(error)) && !superseded.is_empty() {
-        superseded.iter().for_each(|file| drop(cut_to_core(&file.path)));
-        written = attempt();
-    }
-    // An older core is better than none, so it stays unless the new one then fits.
-    let held_bytes: u64 = superseded.iter().map(|file| len_of(&file.path)).sum();
-    let would_fit = |room_bytes| held_bytes > 0 && room_bytes + held_bytes > core_bytes(shards) + (64 << 10);
-    if written.as_ref().is_err_and(|(error, room_bytes)| is_full(error) && would_fit(*room_bytes)) {
-        delete(superseded);
-        written = attempt();
-    }
+    // The figures of a disk do not show a user's quota.
+    let written = match attempt(free_bytes(directory)) {
+        Err((error, room_bytes)) if is_full(&error) => attempt(room_bytes),
+        written => written,
+    };
     written.map_err(|(error, _)| error)
-}
-
-fn cut_to_core(path: &Path) -> io::Result<()> {
-    let Some(core_end) = SavedFile::check(path)?.core_end else { return Ok(()) };
-    File::options().write(true).open(path)?.set_len(core_end)
 }
 
 /// Ends a file whose history is incomplete. Returns its size.
@@ -121,15 +125,6 @@ fn leave_room(path: &Path, core_end: u64, error: &io::Error) -> io::Result<u64> 
     let len = file.metadata()?.len().saturating_sub(spare_bytes).max(core_end);
     file.set_len(len)?;
     file.sync_all().map(|()| len)
-}
-
-fn delete(files: &[Kept]) {
-    // A file that stays only takes room.
-    files.iter().for_each(|file| drop(fs::remove_file(&file.path)));
-}
-
-fn len_of(path: &Path) -> u64 {
-    fs::metadata(path).map_or(0, |it| it.len())
 }
 
 fn is_full(error: &io::Error) -> bool {

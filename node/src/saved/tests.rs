@@ -9,6 +9,7 @@ use broky_proto::time::PushTime;
 use broky_proto::v1::{Acks, Message, PushRequest};
 use broky_proto::wire::{Push, scan_push};
 use broky_ring::command::{Command, Outcome};
+use broky_ring::disk::{SPARE_BYTES, Size};
 use broky_ring::member::{Addresses, BootId, Copies, LogIndex, Zone};
 use broky_ring::placement::Placement;
 use broky_ring::saved::Trust;
@@ -18,7 +19,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::file::{Header, SavedFile, write_core, write_history};
-use super::kept::{KEPT, keep, restore_command};
+use super::kept::{CUT, KEPT, give_way, keep, restore_command};
 
 const CLUSTER: ClusterId = ClusterId([5; 16]);
 
@@ -59,6 +60,9 @@ impl Stopped {
             lineages: 0,
             vbuckets: Some(4),
             generation: None,
+            evictable_bytes: 0,
+            has_peers: false,
+            map_version: state.map().version(),
         };
         let path = folder.join("whole");
         let shards = std::slice::from_ref(&old);
@@ -177,6 +181,23 @@ fn kept_file_never_replaces_another_one() {
     fs::write(stopped.folder.join("core"), &stopped.whole[..stopped.core_end]).unwrap();
     let kept = ["whole", "core"].map(|name| keep(&stopped.folder, name, KEPT).unwrap());
     assert_eq!(kept.map(|path| fs::read(path).unwrap().len()), [stopped.whole.len(), stopped.core_end]);
+}
+
+#[test]
+fn kept_file_loses_its_history_first_and_its_core_only_to_a_core_that_then_fits() {
+    let stopped = Stopped::new("room");
+    fs::write(stopped.folder.join("draft"), &stopped.whole[..stopped.core_end - 1]).unwrap();
+    let draft = keep(&stopped.folder, "draft", CUT).unwrap();
+    let kept = keep(&stopped.folder, "whole", KEPT).unwrap();
+    let left_after = |free_bytes, core_bytes, history_bytes| {
+        give_way(&stopped.folder, free_bytes, Size { core_bytes, history_bytes }, |_| false);
+        fs::read(&kept).map_or(0, |content| content.len())
+    };
+    assert_eq!(left_after(0, 1 << 20, 0), stopped.whole.len());
+    assert_eq!(left_after(SPARE_BYTES, 1, 1 << 20), stopped.core_end);
+    assert!(!draft.exists());
+    assert_eq!(core_of(&stopped.load(&fs::read(&kept).unwrap()).unwrap()), core_of(&stopped.old));
+    assert_eq!(left_after(0, 1, 0), 0);
 }
 
 #[test]

@@ -125,6 +125,7 @@ pub(crate) struct Counts {
     pub shard: ShardStats,
     pub delivery: DeliveryStats,
     pub mqtt: broky_mqtt::Stats,
+    pub saved_size: broky_ring::disk::Size,
 }
 
 /// The counters of a worker.
@@ -208,7 +209,13 @@ impl Worker {
                 ToWorker::Counts(answer) => {
                     let shard = self.shard.read();
                     let mqtt = self.mqtt.broker().counters();
-                    let _ = answer.send(Counts { shard: shard.stats(), delivery: shard.delivery_stats(), mqtt });
+                    let saved_size = shard.saved_size();
+                    let _ = answer.send(Counts {
+                        shard: shard.stats(),
+                        delivery: shard.delivery_stats(),
+                        mqtt,
+                        saved_size,
+                    });
                 }
                 ToWorker::Recovery(answer) => drop(answer.send(self.recovery())),
                 ToWorker::Logs(answer) => drop(answer.send(self.logs())),

@@ -124,6 +124,9 @@ pub struct Copy {
     /// The log does not reach into the lineage of the follower's map yet.
     #[prost(bool, tag = "4")]
     pub is_closed: bool,
+    /// The log is from a saved file that lacks its oldest messages. Unset up to version 0.6.0.
+    #[prost(bool, tag = "5")]
+    pub is_cut: bool,
 }
 /// The offsets at which logs continue. Counts as one block for acknowledgements.
 #[derive(Clone, PartialEq, ::prost::Message)]

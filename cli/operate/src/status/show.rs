@@ -69,7 +69,17 @@ pub(crate) fn show_outlook(outlook: &Outlook) -> String {
     let Outlook { state, summary, data, next_failure, action, .. } = outlook;
     let state = format!("{state}: {summary}");
     let lines = [("state", &state), ("data", data), ("next failure", next_failure), ("to do", action)];
-    lines.map(|(label, text)| format!("{label:15}{}\n", printable(text))).concat()
+    let line = |(label, text): (&str, &String)| format!("{label:15}{}\n", printable(text));
+    let mut text = lines.map(line).concat();
+    if !outlook.next_stop.is_empty() {
+        text += &line(("next stop", &outlook.next_stop));
+    }
+    for file in &outlook.saved_files {
+        let label = if file.is_pending { "not loaded yet" } else { "kept file" };
+        let age = show_age(file.age_seconds as f64);
+        text += &line((label, &format!("at {}, {age} old: {}", file.node, file.command)));
+    }
+    text
 }
 
 fn show_storage(out: &mut impl Write, storage: Storage) -> Result<()> {

@@ -224,8 +224,8 @@ impl World {
         match message {
             Message::Register(boot) => {
                 let name = self.nodes[at].name.clone();
-                let predecessors =
-                    self.nodes[at].saved.iter().flat_map(|it| &it.boots).copied().filter(|it| *it != boot).collect();
+                let saved = self.nodes[at].saved.iter().filter(|it| it.may_inherit());
+                let predecessors = saved.flat_map(|it| &it.boots).copied().filter(|it| *it != boot).collect();
                 if self.nodes[at].boot == boot
                     && let Some(member) =
                         self.metadata.register(&name, self.options.zone_of(at), (boot, predecessors), now)

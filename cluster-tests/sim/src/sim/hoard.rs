@@ -91,6 +91,7 @@ impl Options {
             majority_every_ms: 8 * self.majority_every_ms,
             churn_every_ms: 0,
             set_every_ms: 0,
+            odd_save_per_mille: 0,
             flood_per_mille: 0,
             groups: 0,
             shop_every_ms: 0,

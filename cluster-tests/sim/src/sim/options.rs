@@ -125,6 +125,8 @@ pub struct Options {
     pub zones: u64,
     /// The mean time between two planned stops, in milliseconds. 0 means never.
     pub stop_every_ms: u64,
+    /// The probability that a save finds little room on its disk, in thousandths.
+    pub odd_save_per_mille: u64,
     /// The mean time between two steps of the shop, in milliseconds. With 0, the run has none.
     pub shop_every_ms: u64,
     /// The mean time between two steps of the desk, in milliseconds. A run has none with 0, or with other groups, the shop or MQTT.
@@ -249,6 +251,7 @@ impl Options {
         Self {
             seed,
             stop_every_ms: 0,
+            odd_save_per_mille: 0,
             shop_every_ms: 0,
             desk_every_ms: 0,
             crew_every_ms: 0,
@@ -362,7 +365,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 70] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 71] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -416,6 +419,7 @@ impl Options {
             ("narrow_nodes", &mut self.narrow_nodes),
             ("zones", &mut self.zones),
             ("stop_every_ms", &mut self.stop_every_ms),
+            ("odd_save_per_mille", &mut self.odd_save_per_mille),
             ("shop_every_ms", &mut self.shop_every_ms),
             ("desk_every_ms", &mut self.desk_every_ms),
             ("crew_every_ms", &mut self.crew_every_ms),
@@ -476,7 +480,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 71);
+        assert_eq!(options.to_string().split(' ').count(), 72);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

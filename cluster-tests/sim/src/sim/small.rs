@@ -63,6 +63,8 @@ impl Options {
         };
         let has_teams = seed % 10 != 9 && Rng::stream(seed, "team options").chance(150);
         let options = Self { teams_every_ms: if has_teams { 50 } else { 0 }, ..options };
+        // The rules of the crew and the teams allow no loss of a pushed job.
+        let options = if options.has_records() { Self { odd_save_per_mille: 0, ..options } } else { options };
         let mut of_flood = Rng::stream(seed, "flood options");
         let options = if of_flood.chance(100) { options.with_flood(&mut of_flood) } else { options };
         let has_hoard = seed % 10 != 9 && options.flood_per_mille == 0 && Rng::stream(seed, "hoard options").chance(30);
@@ -93,6 +95,9 @@ impl Options {
             10..20 => Self { shop_every_ms: rng.between(80, 200), ..options },
             20..25 => Self { mqtt_clients: 3, ..options },
             25 => options.with_desk(),
+            _ if options.stop_every_ms > 0 => {
+                Self { odd_save_per_mille: Rng::stream(seed, "disk options").pick(&[0, 400, 900]).unwrap(), ..options }
+            }
             _ => options,
         }
     }

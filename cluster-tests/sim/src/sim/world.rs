@@ -154,6 +154,8 @@ pub(super) struct Rngs {
     pub(super) workers: Rng,
     /// Random numbers for the memory that processes need beside their shards.
     pub(super) squeezes: Rng,
+    /// Random numbers for the room on disks.
+    pub(super) disks: Rng,
 }
 
 /// The output of a run, as [`How`] requests it: the trace, the history, and the first broken rule.
@@ -379,6 +381,7 @@ impl Rngs {
             control: Rng::stream(seed, "control"),
             workers: Rng::stream(seed, "workers"),
             squeezes: Rng::stream(seed, "squeezes"),
+            disks: Rng::stream(seed, "disks"),
         }
     }
 }

@@ -105,7 +105,7 @@ impl Forming {
             gone: self.succession.gone(),
             is_joining: generation.is_none() && self.search.found_cluster().is_some(),
             side: self.side(has_leader),
-            has_saved_copies: !self.config.predecessors.is_empty(),
+            has_saved_copies: !self.config.predecessors.is_empty() || self.config.saved_generation.is_some(),
         }
     }
 

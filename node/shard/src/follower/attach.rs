@@ -85,6 +85,7 @@ impl Follower<'_> {
                 synced: log.synced.0,
                 holes: log.holes.iter().flat_map(|hole| [hole.start.0, hole.end.0]).collect(),
                 is_closed: self.cluster.is_closed(vbucket),
+                is_cut: log.is_cut,
             }),
             ..asked
         }

@@ -76,11 +76,18 @@ impl Leader<'_> {
         log: &LogSummary,
     ) -> Option<Attachment> {
         let replica = held(&self.logs.replicas, vbucket);
-        if self.cluster.assignment(vbucket).is_first_lineage {
+        let assignment = self.cluster.assignment(vbucket);
+        let is_counted = replica.leader().is_some_and(|leader| leader.counts_on(member));
+        // A log grows only at its end, so a cut one gets its older messages by starting anew. A possible leader must keep its copy.
+        let is_closed = summary.copy.as_ref().is_some_and(|copy| copy.is_closed);
+        let may_lead = is_counted || !is_closed && assignment.eligible.contains(&member);
+        if log.is_cut && replica.log().start() < log.start && !may_lead {
+            return Some(Attachment::Replace { start: replica.log().start() });
+        }
+        if assignment.is_first_lineage {
             return Some(replica.attachment(log));
         }
         let base = self.cluster.base_of(replica.log().lineage());
-        let is_counted = replica.leader().is_some_and(|leader| leader.counts_on(member));
         let Some(copy) = &summary.copy else {
             // A node of version 0.4.0 knows no holes. It gets the values, and the log of this lineage.
             let restart = Attachment::Restart { start: replica.log().start().max(base) };
@@ -160,5 +167,6 @@ fn log_summary(summary: &Summary) -> Result<LogSummary, PeerError> {
         holes: holes.iter().map(|&[from, to]| Offset(from)..Offset(to)).collect(),
         synced: Epoch(copy.synced),
         lacks_values: summary.lacks_values,
+        is_cut: copy.is_cut,
     })
 }

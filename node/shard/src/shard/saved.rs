@@ -7,6 +7,7 @@ use broky_delivery::{Block, Run};
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::v1::{CopiesResponse, MessagePlace};
 use broky_proto::vbucket_map::VBucketMap;
+use broky_ring::disk::Size;
 use broky_ring::map::ClusterMap;
 use broky_ring::saved::{Standing, Trust};
 use prost::Message as _;
@@ -47,6 +48,13 @@ impl Shard {
         feed.entries(feed.oldest()..feed.tail())
             .rev()
             .filter_map(|seq| record_of(self.config.shard, feed.block(seq)?, &[]))
+    }
+
+    /// An estimate of the size of all records. It takes their memory, which is usually more.
+    #[must_use]
+    pub fn saved_size(&self) -> Size {
+        let core = self.delivery.retained().bytes() + self.memory.producers.bytes() + self.memory.group_heap_bytes;
+        Size { core_bytes: core as u64, history_bytes: (self.memory.used_bytes(&self.delivery) - core) as u64 }
     }
 
     /// Begins to load the replicas that `trust` admits. `survey` has seen all records. Add the state, the history with its oldest
@@ -131,7 +139,7 @@ impl Loader<'_> {
         if !(has_values || is_of_older_release && standing == Some(Standing::Complete)) {
             self.shard.logs.await_values(id);
         }
-        replica.evict(self.survey.start_of(id, replica.log()));
+        replica.cut(self.survey.start_of(id, replica.log()));
         let log = replica.log();
         let base = self.map.first_offset(log.lineage());
         self.shard.delivery.set_view(id, (log.lineage(), vbucket.epoch), log.start(), &mut out.woken_parts);

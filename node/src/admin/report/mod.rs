@@ -16,6 +16,7 @@ pub(crate) mod outlook;
 mod progress;
 mod recovery;
 mod responders;
+mod saving;
 mod shortages;
 
 use std::collections::VecDeque;
@@ -75,6 +76,8 @@ pub(crate) enum Question {
     RememberRecovered(Vec<serde_json::Value>),
     /// Why the node has recently rejected or dropped data.
     Shortage,
+    /// What a stop of the node would save, and its files with data that the cluster may lack.
+    Saving,
     /// Record the progress of the node's event streams.
     Progress(Vec<StreamProgress>),
     /// The first offsets of the node's logs.
@@ -114,6 +117,8 @@ pub(crate) struct Journal {
     own: Mutex<VecDeque<Event>>,
     recoveries: Mutex<Announcements>,
     shortages: Mutex<shortages::Watch>,
+    /// Locked while a report reads the data directory.
+    disk_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Journal {
@@ -174,6 +179,7 @@ impl Admin {
             Question::Recovery => encode(&self.own_recovery().await?),
             Question::RememberRecovered(_) => encode(&self.remember_recovered()?),
             Question::Shortage => encode(&self.own_shortages().await?),
+            Question::Saving => encode(&self.own_saving().await?),
             Question::Progress(reports) => {
                 StreamProgress::deliver(reports, self.inboxes.get()?);
                 encode(&true)
@@ -339,7 +345,7 @@ impl Admin {
     pub(crate) async fn overview(self: &Arc<Self>) -> Overview {
         let judged = async {
             let cluster = self.cluster(&self.own_recovery().await.unwrap_or_default());
-            (self.outlook(&cluster).await, cluster)
+            (self.outlook_with_files(&cluster).await, cluster)
         };
         let map = self.control.map().borrow().clone();
         let mut events = Journal::events(&self.journal.cluster);

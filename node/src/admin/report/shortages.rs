@@ -205,7 +205,7 @@ fn merge(first: &Sign, signs: &[(&String, &Sign)]) -> Shortage {
 }
 
 /// Appends a sentence, or replaces the text if that is the `placeholder`.
-fn add_sentence(text: &mut String, placeholder: &str, sentence: &str) {
+pub(super) fn add_sentence(text: &mut String, placeholder: &str, sentence: &str) {
     *text = if text == placeholder { sentence.to_owned() } else { format!("{text}; {sentence}") };
 }
 

@@ -91,6 +91,18 @@ impl World {
         self.checks.best_kept.copies = copies;
     }
 
+    /// Forgets the cut copies of a process that has begun to fetch a whole log, from a leader of the earlier lineage.
+    pub(super) fn forget_replaced_copies(&mut self, at: usize) {
+        let Some(process) = self.nodes[at].process.as_ref().filter(|_| self.options.odd_save_per_mille > 0) else {
+            return;
+        };
+        let map = self.metadata.map();
+        self.checks.best_kept.copies.retain(|(vbucket, node), (_, reach)| {
+            let lineage = map.vbucket(*vbucket).unwrap().lineage;
+            *node != at || !process.log(*vbucket).is_some_and(|log| log.lineage() < lineage && log.end().0 < *reach)
+        });
+    }
+
     /// Checks the copy with which a leader has opened a lineage.
     pub(in crate::sim) fn judge_recovery(
         &mut self,

@@ -19,6 +19,7 @@ mod one_leader;
 mod order;
 mod progress;
 mod replicas_agree;
+mod saves_kept;
 mod situations;
 mod time_to_live;
 
@@ -41,6 +42,7 @@ use offsets::Offsets;
 use one_leader::OneLeader;
 use order::Order;
 use replicas_agree::ReplicasAgree;
+use saves_kept::SavesKept;
 use time_to_live::TimeToLive;
 
 /// The place of a message in the log of a vbucket.
@@ -81,6 +83,7 @@ pub(super) struct Checks {
     no_silent_skip: NoSilentSkip,
     one_leader: OneLeader,
     replicas_agree: ReplicasAgree,
+    saves_kept: SavesKept,
     pub(super) time_to_live: TimeToLive,
     pub(super) groups: Groups,
     pub(super) coverage: Coverage,
@@ -98,6 +101,7 @@ impl Checks {
             no_silent_skip: NoSilentSkip::default(),
             one_leader: OneLeader::default(),
             replicas_agree: ReplicasAgree::default(),
+            saves_kept: SavesKept::default(),
             time_to_live: TimeToLive::default(),
             groups: Groups::default(),
             coverage: Coverage::default(),
@@ -227,8 +231,10 @@ impl World {
     /// Checks a worker after each event of its shard.
     pub(super) fn look_at(&mut self, at: WorkerId) {
         self.adopt_recovered(at);
+        self.forget_replaced_copies(at.node);
         let sound = replicas_agree::look(self, at)
             .and_then(|()| acked_kept::look(self, at))
+            .and_then(|()| saves_kept::look(self, at))
             .and_then(|()| committed_only::look(self, at))
             .and_then(|()| self.look_at_evictions(at))
             .and_then(|()| self.look_at_memory(at.node));
@@ -266,6 +272,7 @@ impl World {
     /// Notes that the control plane registered a process.
     pub(super) fn note_birth(&mut self, at: usize, member: Member) {
         self.checks.replicas_agree.forget(at);
+        self.checks.saves_kept.forget(at);
         self.lose_survivors(at);
         self.say(|| format!("node {at} takes part as {member}"));
     }

@@ -1,0 +1,52 @@
+//! The facts about saved files that the status shows. These functions read only the headers of files.
+
+use std::path::Path;
+use std::time::Duration;
+
+use broky_ring::disk::{Size, make_room};
+use broky_ring::map::ClusterMap;
+use rustix::fs::Access;
+
+use super::file::Header;
+use super::kept::{Kept, restore_command};
+use super::{FILE, free_bytes};
+use crate::admin::json::{Save, SavedFile};
+use crate::worker::now_unix_ns;
+
+/// The status lists at most this many kept files of a node.
+const FILES_MAX: usize = 8;
+
+/// The result of a save of this size by the node `name`, if the node stopped now.
+pub(crate) fn foresee(name: &str, directory: &Path, map: &ClusterMap, size: Size) -> Save {
+    let size_of = |file: &Kept| match file.estimate() {
+        // The save deletes a file that it supersedes.
+        size if file.is_covered_by(map) => Size { core_bytes: 0, history_bytes: size.bytes() },
+        size => size,
+    };
+    let mut kept: Vec<Size> = Kept::all(directory).iter().map(size_of).collect();
+    let fitting = make_room(free_bytes(directory), size, &mut kept);
+    let (keeps, summary) = match (rustix::fs::access(directory, Access::WRITE_OK), fitting) {
+        (Err(error), _) => (Save::NOTHING, format!("nothing, because --data-dir is not writable: {error}")),
+        (Ok(()), None) => (Save::NOTHING, "nothing, because the disk lacks room for the values and jobs".to_owned()),
+        (Ok(()), Some(fitting)) if fitting == size => (Save::ALL, "everything".to_owned()),
+        (Ok(()), Some(_)) => {
+            (Save::CORE, "values and jobs, but the disk lacks room for the oldest messages".to_owned())
+        }
+    };
+    Save { node: name.to_owned(), keeps: keeps.to_owned(), summary, needed_bytes: size.bytes() }
+}
+
+/// The files of the node `name` with values or jobs that the cluster of this map may lack, newest first.
+pub(crate) fn offered_files(name: &str, directory: &Path, map: &ClusterMap) -> Vec<SavedFile> {
+    let describe = |path: &Path, header: &Header, is_pending| SavedFile {
+        node: name.to_owned(),
+        age_seconds: Duration::from_nanos(now_unix_ns().abs_diff(header.unix_ns)).as_secs(),
+        is_pending,
+        command: restore_command(path),
+    };
+    let next = directory.join(FILE);
+    let pending = Header::of(&next).ok().map(|header| describe(&next, &header, true));
+    let kept = Kept::all(directory);
+    let offered = kept.iter().rev().filter(|file| file.is_offered(map)).take(FILES_MAX);
+    pending.into_iter().chain(offered.map(|file| describe(&file.path, &file.header, false))).collect()
+}
