@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::burst::Burst;
-use super::{LIMIT, MACHINE_BYTES, NODES, Site};
+use super::{LIMIT, MACHINE_BYTES, NODES, PERIOD, Site};
 use crate::error::HarnessError;
 
 /// During a burst, this many nodes pause in turn.
@@ -27,7 +27,13 @@ impl Site<'_> {
         let burst = Burst::start(self.arena.cluster.addresses(), producers).await?;
         let first = self.arena.any();
         for paused in NODES.into_iter().cycle().skip(first).take(PAUSES) {
-            self.arena.pass_some(Duration::from_secs(1), Duration::from_secs(2)).await;
+            // On a slow machine, the nodes need longer to fill their buffers.
+            let goal_bytes = burst.settled_bytes() + MACHINE_BYTES / 4;
+            let since = Instant::now();
+            while burst.settled_bytes() < goal_bytes && self.kills()? == kills && since.elapsed() < LIMIT / 3 {
+                self.arena.pass(PERIOD).await;
+            }
+            self.arena.pass_some(Duration::ZERO, Duration::from_secs(1)).await;
             self.arena.pause(paused)?;
             self.arena.pass(PAUSE).await;
             self.arena.resume(paused)?;

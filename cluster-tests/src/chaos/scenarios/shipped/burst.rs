@@ -4,6 +4,8 @@
 //! A dropped producer still sends its buffer. So the producers have a runtime of their own, and the burst ends with that runtime.
 
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use broky_client::{ClientBuilder, MessageRef, Producer, ProducerOptions};
@@ -26,6 +28,7 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 
 /// A running burst. Dropping this value ends it.
 pub(super) struct Burst {
+    settled_bytes: Arc<AtomicU64>,
     stop: oneshot::Sender<()>,
     thread: JoinHandle<io::Result<Totals>>,
 }
@@ -54,12 +57,22 @@ impl Burst {
         let clients = (0..producers).map(|_| builder().addresses(addresses.clone())).collect();
         let (begin, begun) = oneshot::channel();
         let (stop, stopped) = oneshot::channel();
+        let settled_bytes = Arc::new(AtomicU64::new(0));
+        let shared = Arc::clone(&settled_bytes);
         let thread = tokio::task::spawn_blocking(move || {
-            tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run(clients, begin, stopped))
+            tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?
+                .block_on(run(clients, &shared, begin, stopped))
         });
         // After an error of the thread, `stop` reports it.
         let _ = begun.await;
-        Ok(Self { stop, thread })
+        Ok(Self { settled_bytes, stop, thread })
+    }
+
+    /// About the size of the messages that have an outcome.
+    pub(super) fn settled_bytes(&self) -> u64 {
+        self.settled_bytes.load(Relaxed)
     }
 
     /// Closes all connections.
@@ -73,6 +86,7 @@ impl Burst {
 /// Drops `begin` when the buffers are full, and ends when the sender of `stopped` is dropped.
 async fn run(
     clients: Vec<ClientBuilder>,
+    settled_bytes: &AtomicU64,
     begin: oneshot::Sender<()>,
     stopped: oneshot::Receiver<()>,
 ) -> io::Result<Totals> {
@@ -93,7 +107,7 @@ async fn run(
     tokio::select! {
         biased;
         _ = stopped => {}
-        _ = join_all(pushers.iter().map(Pusher::refill)) => {}
+        _ = join_all(pushers.iter().map(|it| it.refill(settled_bytes))) => {}
     }
     Ok(Totals { buffered_bytes, committed: committed() - before })
 }
@@ -110,12 +124,13 @@ impl Pusher {
         ((0_u64..).take_while(fits).count() * self.payload.len()) as u64
     }
 
-    /// The cluster may reject the messages, or let them wait.
-    async fn refill(&self) {
+    /// Replaces each message that leaves the buffer. The cluster may reject the messages, or let them wait.
+    async fn refill(&self, settled_bytes: &AtomicU64) {
         for turn in 0_u64.. {
             if self.producer.push_detached(MessageRef::new(self.key(turn).as_bytes(), &self.payload)).await.is_err() {
                 tokio::time::sleep(PERIOD).await;
             }
+            settled_bytes.fetch_add(self.payload.len() as u64, Relaxed);
         }
     }
 

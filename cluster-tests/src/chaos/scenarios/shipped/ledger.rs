@@ -21,6 +21,7 @@ const QUEUE: &str = "ledger";
 /// The name and the payload of the delayed job.
 const LATER: &str = "later";
 const MESSAGE_BYTES: usize = 64 << 10;
+const PORTION_MESSAGES: usize = 128;
 /// The time to live of the timed values, the lease of the lock, and the delay of the job.
 const HOUR_MS: u32 = 3_600_000;
 
@@ -115,16 +116,21 @@ impl Ledger {
         self.batch += 1;
         let kind = format!("batch.{}", self.batch);
         let payload = vec![0; MESSAGE_BYTES];
-        self.call("the cluster takes messages", async |client| {
-            let producer = client.producer()?;
-            for number in 0..bytes / MESSAGE_BYTES as u64 {
-                producer.push_detached(MessageRef::new(key(&kind, number).as_bytes(), &payload)).await?;
-            }
-            // A repetition would evict messages. So the readers find out which ones the cluster has.
-            producer.flush().await;
-            Ok(())
-        })
-        .await
+        let numbers: Vec<u64> = (0..bytes / MESSAGE_BYTES as u64).collect();
+        // Each portion has its own time limit, so a slow machine only takes longer.
+        for portion in numbers.chunks(PORTION_MESSAGES) {
+            self.call("the cluster takes messages", async |client| {
+                let producer = client.producer()?;
+                for number in portion {
+                    producer.push_detached(MessageRef::new(key(&kind, *number).as_bytes(), &payload)).await?;
+                }
+                // A repetition would evict messages. So the readers find out which ones the cluster has.
+                producer.flush().await;
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
     }
 
     /// Reads the latest batch at each node.
