@@ -36,13 +36,14 @@ use crate::timing;
 /// suspicions.
 const INQUIRIES_MAX: usize = 64;
 
-/// Looks for dead nodes while this process is the raft leader and there are other nodes. Never returns.
+/// Looks for dead nodes while this process is the raft leader, unless it is the only node and alive. Never returns.
 pub(crate) async fn keep_watch(monitor: Arc<Monitor>, group: Arc<RaftGroup>) {
     let (mut metrics, mut maps) = (group.raft.server_metrics(), group.replicated.map());
     let (mut last, mut was_leader) = (Instant::now(), false);
     loop {
         let map = maps.borrow_and_update().clone();
-        let me = monitor.node.me().filter(|_| group.is_leader() && map.nodes().count() > 1);
+        // A lone survivor may have been fenced before the other nodes were gone.
+        let me = monitor.node.me().filter(|me| group.is_leader() && (map.nodes().count() > 1 || !map.is_alive(*me)));
         let Some(me) = me else {
             was_leader = false;
             tokio::select! {

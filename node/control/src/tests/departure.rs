@@ -82,3 +82,20 @@ fn word_removes_a_gone_node_unless_its_replacement_waits() {
     assert_eq!(first.departed().map(|(_, node)| node.name.as_str()).collect::<Vec<_>>(), ["n2"]);
     until_formed(&instances);
 }
+
+#[test]
+fn lone_survivor_that_was_fenced_counts_as_alive_again() {
+    let (_, mut instances, leader) = three();
+    let survivor = instances.remove((leader + 1) % 3);
+    let member = survivor.me();
+    survivor.propose(Command::Fence { member }).unwrap();
+    until("it knows", || (survivor.liveness(member.node) == Some(Liveness::Fenced)).then_some(()));
+    let gone = names(&instances);
+    drop(instances);
+    for name in &gone {
+        until("it takes the word", || survivor.inside(|control| control.note_gone(name)).ok());
+    }
+    let first = until("it is alone", || Some(survivor.map()).filter(|map| map.nodes().count() == 1));
+    assert!(!first.is_alive(member));
+    until("it is alive", || survivor.map().is_alive(member).then_some(()));
+}
