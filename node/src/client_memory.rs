@@ -64,6 +64,12 @@ impl ClientMemory {
         ))
     }
 
+    /// Charges memory that the node cannot refuse any more, also beyond the limit.
+    pub(crate) fn force(self: &Arc<Self>, bytes: usize) -> Charge {
+        self.used_bytes.fetch_add(bytes, Relaxed);
+        Charge { memory: self.clone(), bytes }
+    }
+
     pub(crate) fn used_bytes(&self) -> usize {
         self.used_bytes.load(Relaxed)
     }

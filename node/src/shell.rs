@@ -26,7 +26,7 @@ use crate::certificate::keep_fresh;
 use crate::client_memory::ClientMemory;
 use crate::config::{NodeConfig, StartError};
 use crate::gateway::{ClientPort, StandardServices, serve_lobby};
-use crate::limits::CORES;
+use crate::limits::{CORES, MemoryLimit};
 use crate::process_memory::Guard;
 use crate::saved::{Saved, keep_reporting, keep_room};
 use crate::task::{AbortOnDrop, spawn};
@@ -256,7 +256,8 @@ impl Shell {
         if let Some(wanted) = self.config.shards.filter(|wanted| *wanted != shards) {
             tracing::warn!(wanted, shards, "each node has as many shards as the cluster was founded with");
         }
-        let memory = budget(&self.config, shards)?;
+        let kept_bytes_max = MemoryLimit::current().map_or(usize::MAX, |limit| limit.most_for_kept());
+        let memory = budget(&self.config, shards)?.with_kept_cap(kept_bytes_max);
         if let Some(release) = self.config.release_memory {
             Guard::install(release, memory.clone(), self.client_memory.clone(), self.hub.clone());
         }

@@ -7,6 +7,8 @@
 //! 2. Clients that send much wait, and their large requests are rejected ([`intake`]).
 //! 3. All clients wait.
 //!
+//! One request can take more than the margin of those steps when it is decoded. So it first needs a [`Reservation`].
+//!
 //! Traffic triggers the measurements, not a timer. So a busy thread cannot outrun them, and an idle node sleeps.
 //!
 //! The state is global, because its subject is the process. A node that shares its process with others installs no [`Guard`].
@@ -17,9 +19,11 @@ mod marks;
 use std::cell::Cell;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU8, AtomicUsize};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use broky_proto::error::Refusal;
+use broky_proto::v1::ErrorCode;
 use broky_shard::Budget;
 use tokio::sync::watch;
 
@@ -39,6 +43,10 @@ const REPORT_BYTES: usize = 32 << 10;
 const MEASUREMENT_LIFE: Duration = Duration::from_millis(2);
 /// Without pressure, the kernel's figures are valid for this long. They cost more than those of the process.
 const KERNEL_FIGURES_LIFE: Duration = Duration::from_millis(20);
+/// The margin covers a request that takes up to this much memory.
+const UNRESERVED_BYTES_MAX: usize = 6 << 20;
+/// The history leaves room for the retry of a rejected request for this long.
+const RETRY_WITHIN: Duration = Duration::from_secs(10);
 
 static GUARD: OnceLock<Guard> = OnceLock::new();
 static PRESSURE: AtomicU8 = AtomicU8::new(Pressure::None as u8);
@@ -68,6 +76,8 @@ pub(crate) struct Guard {
     hub: Arc<Hub>,
     /// The traffic that may pass before the next measurement.
     allowed_bytes: AtomicUsize,
+    /// The sum of all reservations.
+    reserved_bytes: AtomicUsize,
     latest: Mutex<Latest>,
     /// Changes when the shards must evict.
     lowered: watch::Sender<()>,
@@ -77,6 +87,39 @@ struct Latest {
     measured_at: Instant,
     kernel_at: Instant,
     kernel_bytes: usize,
+    /// The size of the latest rejected reservation, and its time.
+    rejected: (usize, Instant),
+}
+
+/// Room in the process for decoding one request. Dropping it frees the room.
+#[derive(Default)]
+pub(crate) struct Reservation(usize);
+
+impl Reservation {
+    /// # Errors
+    /// `Overloaded` when the process lacks the room now. The history then gives way, so that a retry can succeed.
+    pub(crate) fn new(bytes: usize) -> Result<Self, Refusal> {
+        let Some(guard) = GUARD.get().filter(|_| bytes > UNRESERVED_BYTES_MAX) else { return Ok(Self::default()) };
+        let mut latest = guard.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let needed_bytes = guard.measure(&mut latest) + guard.reserved_bytes.load(Relaxed) + bytes;
+        if Marks::of(guard.limit_bytes()).pressure(needed_bytes) != Pressure::Critical {
+            guard.reserved_bytes.fetch_add(bytes, Relaxed);
+            return Ok(Self(bytes));
+        }
+        latest.rejected = (bytes, Instant::now());
+        guard.measure(&mut latest);
+        guard.hub.shortages.note(Cause::ProcessMemory);
+        let reason = format!("this request needs {} MiB when it is decoded, and the node lacks them now", bytes >> 20);
+        Err(Refusal::new(ErrorCode::Overloaded, reason))
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        if let Some(guard) = GUARD.get().filter(|_| self.0 > 0) {
+            guard.reserved_bytes.fetch_sub(self.0, Relaxed);
+        }
+    }
 }
 
 /// Counts a read or a write of a node thread, and measures the process when that is due.
@@ -95,7 +138,7 @@ pub(crate) fn note_transfer(bytes: usize) {
 fn report(bytes: usize) {
     let Some(guard) = GUARD.get() else { return };
     if guard.allowed_bytes.fetch_update(Relaxed, Relaxed, |allowed| allowed.checked_sub(bytes)).is_err() {
-        guard.measure(Duration::ZERO);
+        guard.renew(Duration::ZERO);
     }
 }
 
@@ -107,7 +150,7 @@ pub(crate) fn pressure() -> Pressure {
 
 #[cold]
 fn renewed_pressure() -> Pressure {
-    GUARD.get().into_iter().for_each(|guard| guard.measure(MEASUREMENT_LIFE));
+    GUARD.get().into_iter().for_each(|guard| guard.renew(MEASUREMENT_LIFE));
     match PRESSURE.load(Relaxed) {
         0 => Pressure::None,
         1 => Pressure::High,
@@ -120,10 +163,21 @@ impl Guard {
     pub(crate) fn install(release: fn(), budget: Budget, clients: Arc<ClientMemory>, hub: Arc<Hub>) {
         let Some(system) = MemoryLimit::current().filter(|_| anonymous_bytes().is_some()) else { return };
         let now = Instant::now();
-        let latest = Mutex::new(Latest { measured_at: now, kernel_at: now, kernel_bytes: 0 });
+        let latest = Mutex::new(Latest { measured_at: now, kernel_at: now, kernel_bytes: 0, rejected: (0, now) });
         let lowered = watch::Sender::new(());
         let allowed_bytes = AtomicUsize::new(0);
-        GUARD.get_or_init(|| Self { system, release, budget, clients, hub, allowed_bytes, latest, lowered });
+        let reserved_bytes = AtomicUsize::new(0);
+        GUARD.get_or_init(|| Self {
+            system,
+            release,
+            budget,
+            clients,
+            hub,
+            allowed_bytes,
+            reserved_bytes,
+            latest,
+            lowered,
+        });
     }
 
     pub(crate) fn get() -> Option<&'static Self> {
@@ -146,27 +200,35 @@ impl Guard {
     }
 
     /// Does nothing if the latest measurement is younger than `life`, or if another thread is measuring.
-    fn measure(&self, life: Duration) {
-        let Ok(mut latest) = self.latest.try_lock() else { return };
-        if latest.measured_at.elapsed() < life {
-            return;
+    fn renew(&self, life: Duration) {
+        if let Ok(mut latest) = self.latest.try_lock()
+            && latest.measured_at.elapsed() >= life
+        {
+            self.measure(&mut latest);
         }
+    }
+
+    /// Acts on the memory that the process uses now, and returns that.
+    fn measure(&self, latest: &mut Latest) -> usize {
         if PRESSURE.load(Relaxed) != Pressure::None as u8 || latest.kernel_at.elapsed() >= KERNEL_FIGURES_LIFE {
             latest.kernel_bytes = self.system.kernel_bytes();
             latest.kernel_at = Instant::now();
         }
         let marks = Marks::of(self.limit_bytes());
-        let Some(mut own_bytes) = anonymous_bytes() else { return };
+        let (rejected_bytes, rejected_at) = latest.rejected;
+        let wanted_bytes = if rejected_at.elapsed() < RETRY_WITHIN { rejected_bytes } else { 0 };
+        let mut own_bytes = anonymous_bytes().unwrap_or(0);
         // Read before the release. Otherwise memory that the shards free meanwhile would count as that of others.
         let shard_bytes = self.budget.used_bytes();
-        if marks.needs_room(own_bytes + latest.kernel_bytes) {
+        if marks.needs_room(own_bytes + latest.kernel_bytes + wanted_bytes) {
             (self.release)();
             own_bytes = anonymous_bytes().unwrap_or(own_bytes);
         }
         let used_bytes = own_bytes + latest.kernel_bytes;
         // Only the system's limit takes history. Below that, `--memory` is the operator's word.
         let before = self.budget.ceiling_bytes();
-        let ceiling = Marks::of(self.system.usable_bytes()).ceiling_bytes(used_bytes, shard_bytes, before);
+        let ceiling =
+            Marks::of(self.system.usable_bytes()).ceiling_bytes(used_bytes + wanted_bytes, shard_bytes, before);
         self.budget.set_ceiling(ceiling);
         if ceiling < before {
             self.lowered.send_replace(());
@@ -178,5 +240,6 @@ impl Guard {
         }
         self.allowed_bytes.store(marks.traffic_bytes(used_bytes), Relaxed);
         latest.measured_at = Instant::now();
+        used_bytes
     }
 }

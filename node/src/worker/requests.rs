@@ -27,6 +27,7 @@ use super::request_bytes::RequestBytes;
 use super::{Gauge, Held, Worker, WorkerConfig, now_unix_ns};
 use crate::access::User;
 use crate::latency::Timer;
+use crate::process_memory::Reservation;
 use crate::shortages::Cause;
 
 /// A request with messages that have no outcome yet.
@@ -161,7 +162,8 @@ impl Worker {
         }
         // An empty message takes two bytes, and its rejection or position takes many more.
         self.check_room(ANSWER_BYTES * if push.want_positions { push.messages() } else { push.rejected.len() })?;
-        let rejections = Held::new(&self.clients.incomplete, ANSWER_BYTES * push.rejected.len());
+        let rejections =
+            Held::new(&self.clients.incomplete, ANSWER_BYTES * push.rejected.len(), Reservation::default());
         let mut ticket = self.push_admitted(request, push, intake);
         ticket._rejections = rejections;
         Ok(ticket)

@@ -30,17 +30,20 @@ enum List {
     NewJobs,
     Options,
     Headers,
+    /// The headers of the jobs that are counted so far. Only each job has a limit.
+    EarlierHeaders,
     Others,
 }
 
 /// For each [`List`], in its order: the noun, the limit, the code beyond it, and the memory of a decoded element.
-const RULES: [(&str, usize, ErrorCode, usize); 7] = [
+const RULES: [(&str, usize, ErrorCode, usize); 8] = [
     ("patterns", PATTERNS_MAX, ErrorCode::LimitExceeded, 32),
     ("key_partitions", KEY_PARTITIONS_MAX, ErrorCode::LimitExceeded, 32),
     ("receipts", JOBS_MAX as usize, ErrorCode::Malformed, 64),
     ("jobs", NEW_JOBS_MAX, ErrorCode::Malformed, 512),
     ("options", 1_024, ErrorCode::Malformed, 128),
-    ("headers", ELEMENTS_MAX, ErrorCode::MessageTooLarge, 128),
+    ("headers", ELEMENTS_MAX, ErrorCode::MessageTooLarge, 192),
+    ("headers", usize::MAX, ErrorCode::MessageTooLarge, 192),
     ("elements of lists", ELEMENTS_MAX, ErrorCode::LimitExceeded, 32),
 ];
 
@@ -113,6 +116,13 @@ impl Shape {
             }
             decode_varint(&mut value)?;
             inner.count(value.split_at(value.len() - message.len()).0, counts)?;
+            if matches!(list, Some(List::NewJobs))
+                && let Ok([own, earlier]) =
+                    counts.get_disjoint_mut([List::Headers as usize, List::EarlierHeaders as usize])
+                && *own <= ELEMENTS_MAX
+            {
+                *earlier += std::mem::take(own);
+            }
         }
         Ok(())
     }

@@ -28,6 +28,7 @@ pub(crate) const RETRY_KEYS_DIVISOR: usize = 32;
 pub struct Budget {
     limit_bytes: usize,
     evictable_cap_bytes: usize,
+    kept_cap_bytes: usize,
     /// The part of the limit that the rest of the process leaves to the shards.
     ceiling_bytes: Arc<AtomicUsize>,
     /// The sum of the users' shares.
@@ -149,6 +150,7 @@ impl Budget {
         Ok(Self {
             limit_bytes,
             evictable_cap_bytes: usize::MAX,
+            kept_cap_bytes: usize::MAX,
             ceiling_bytes: Arc::new(AtomicUsize::new(limit_bytes)),
             reserved_bytes: Arc::default(),
             accounts,
@@ -232,7 +234,13 @@ impl Budget {
 
     /// The memory of values and groups when the largest shares and the common rooms are all full.
     pub(crate) fn kept_bytes_max(&self) -> usize {
-        self.limit_bytes / 16 * 13
+        (self.limit_bytes / 16 * 13).min(self.kept_cap_bytes)
+    }
+
+    /// Lets leaders and followers keep at most this many bytes of values and groups, because the process has no room for more.
+    #[must_use]
+    pub fn with_kept_cap(self, kept_cap_bytes: usize) -> Self {
+        Self { kept_cap_bytes, ..self }
     }
 
     /// The memory that the retained values of clients may use: a quarter of the common memory, in bytes.

@@ -106,10 +106,11 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Whether values and records leave less than an eighth of the node's memory.
+    /// Whether values and records exceed their room by a sixteenth of the node's memory.
     pub(super) fn is_overfilled(&mut self) -> bool {
         self.follow_values();
-        self.exchange_usage().retained_bytes > self.config.memory.limit_bytes() / 8 * 7
+        let memory = &self.config.memory;
+        self.exchange_usage().retained_bytes > memory.kept_bytes_max() + memory.limit_bytes() / 16
     }
 
     fn is_in_isr(&self, vbucket: VBucketId) -> bool {

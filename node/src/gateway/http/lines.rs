@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use broky_proto::error::Refusal;
-use broky_proto::limits::BATCH_MESSAGES_MAX;
+use broky_proto::limits::{BATCH_MESSAGES_MAX, ELEMENTS_MAX};
 use broky_proto::v1::{ErrorCode, Message};
 use bytes::Bytes;
 use serde::Deserialize;
@@ -12,6 +12,7 @@ use serde_json::value::RawValue;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 
 use crate::json_lists::{List, Pairs, TOO_MANY};
+use crate::process_memory::Reservation;
 
 /// One message. An unknown field is an error, because a misspelt field would silently lose its content.
 #[derive(Deserialize)]
@@ -111,6 +112,7 @@ pub(super) fn messages(body: &[u8], mut take: impl FnMut(Message)) -> Result<(),
             return Err(Refusal::new(ErrorCode::BatchTooLarge, reason));
         }
         let named = |reason| invalid(ErrorCode::MessageTooLarge, format!("{noun} {number}: {reason}"));
+        let _reservation = Reservation::new(header_bytes(line))?;
         take(message_of_json(line).map_err(named)?);
         count += 1;
     }
@@ -118,6 +120,18 @@ pub(super) fn messages(body: &[u8], mut take: impl FnMut(Message)) -> Result<(),
         return Err(malformed("the body has no message".to_owned()));
     }
     Ok(())
+}
+
+/// An upper bound for the memory that the headers of a long line take when decoded. Each header has a colon.
+fn header_bytes(line: &[u8]) -> usize {
+    const SHORT_BYTES_MAX: usize = 64 << 10;
+    const BYTES_PER_HEADER: usize = 240;
+    if line.len() <= SHORT_BYTES_MAX {
+        return 0;
+    }
+    // A field's name may have escapes.
+    let names_headers = [&b"\"headers"[..], b"\\u00"].iter().any(|text| memchr::memmem::find(line, text).is_some());
+    if names_headers { memchr::memchr_iter(b':', line).count().min(2 * ELEMENTS_MAX) * BYTES_PER_HEADER } else { 0 }
 }
 
 pub(super) fn is_array(body: &[u8]) -> bool {
@@ -142,6 +156,9 @@ pub fn message_of_json(line: &[u8]) -> Result<Message, String> {
         true => serde_json::from_str(raw.get()).map_err(|error| describe(&error)),
         false => Ok(raw.get().to_owned()),
     });
+    if [&line.headers, &line.headers_base64].into_iter().flatten().map(|it| it.0.len()).sum::<usize>() > ELEMENTS_MAX {
+        return Err(TOO_MANY.to_owned());
+    }
     let texts = line.headers.into_iter().flat_map(|it| it.0).map(|(name, value)| Ok((name, value.into())));
     let others =
         line.headers_base64.into_iter().flat_map(|it| it.0).map(|(name, value)| Ok((name, decode("headers", &value)?)));

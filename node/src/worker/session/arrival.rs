@@ -11,6 +11,7 @@ use broky_proto::v1::ErrorCode;
 use tokio::time::Sleep;
 
 use super::Session;
+use super::held::SMALL_BYTES_MAX;
 use crate::shortages::Cause;
 use crate::worker::Worker;
 
@@ -55,7 +56,7 @@ impl Arrival {
         let grows = now > self.buffered;
         let fits = self.worker.clients.incomplete.resize(self.buffered, now);
         self.buffered = now;
-        if grows && !fits {
+        if grows && !fits && now > SMALL_BYTES_MAX {
             self.worker.hub.shortages.note(Cause::Overload);
             return Err(Refusal::new(ErrorCode::Overloaded, "too many messages are arriving at once"));
         }

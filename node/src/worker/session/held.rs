@@ -1,23 +1,31 @@
 //! Bounds the large requests that the node holds after their arrival, and the large responses that it cannot reject.
 //!
-//! They count together with the partly received requests ([`super::Arrival`]). While that total is at its limit, the node
+//! Requests count together with the partly received ones ([`super::Arrival`]). While that total is at its limit, the node
 //! rejects further large requests. A request may exceed the limit by its own size, so even the largest one is served.
+//!
+//! A client decides how long its responses stay, so these count as the memory of connections. They keep no push of others out.
 
 use broky_proto::error::Refusal;
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
 
 use super::Session;
+use crate::client_memory::Charge;
+use crate::process_memory::Reservation;
 use crate::shortages::Cause;
 use crate::worker::Worker;
 use crate::worker::request_bytes::RequestBytes;
 
 /// A request or a response of this size is neither counted nor rejected.
-const SMALL_BYTES_MAX: usize = 16 << 10;
+pub(super) const SMALL_BYTES_MAX: usize = 16 << 10;
 
 /// Bytes that count until this value is dropped.
 #[derive(Default)]
-pub(crate) struct Held(Option<(RequestBytes, usize)>);
+pub(crate) struct Held {
+    request: Option<(RequestBytes, usize)>,
+    charge: Option<Charge>,
+    _reservation: Reservation,
+}
 
 struct Counted {
     bytes: Bytes,
@@ -27,12 +35,14 @@ struct Counted {
 impl Session {
     /// Admits a request that takes this much memory.
     pub(crate) fn hold(&self, bytes: usize) -> Result<Held, Refusal> {
-        self.worker.check_room(bytes).map(|()| self.count(bytes))
+        self.worker.check_room(bytes)?;
+        Ok(Held::new(&self.worker.clients.incomplete, bytes, Reservation::new(bytes)?))
     }
 
     /// Counts memory that the node cannot reject any more.
     pub(crate) fn count(&self, bytes: usize) -> Held {
-        Held::new(&self.worker.clients.incomplete, bytes)
+        let charge = (bytes > SMALL_BYTES_MAX).then(|| self.worker.clients.memory.force(bytes));
+        Held { request: None, charge, _reservation: Reservation::default() }
     }
 
     /// Counts these bytes until their last slice is dropped.
@@ -53,22 +63,23 @@ impl Worker {
 }
 
 impl Held {
-    pub(in crate::worker) fn new(total: &RequestBytes, bytes: usize) -> Self {
+    pub(in crate::worker) fn new(total: &RequestBytes, bytes: usize, reservation: Reservation) -> Self {
         if bytes <= SMALL_BYTES_MAX {
-            return Self(None);
+            return Self::default();
         }
         total.resize(0, bytes);
-        Self(Some((total.clone(), bytes)))
+        Self { request: Some((total.clone(), bytes)), charge: None, _reservation: reservation }
     }
 
     pub(super) fn attach(self, bytes: Bytes) -> Bytes {
-        if self.0.is_some() { Bytes::from_owner(Counted { bytes, _held: self }) } else { bytes }
+        let is_counted = self.request.is_some() || self.charge.is_some();
+        if is_counted { Bytes::from_owner(Counted { bytes, _held: self }) } else { bytes }
     }
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
-        if let Some((total, bytes)) = &self.0 {
+        if let Some((total, bytes)) = &self.request {
             total.resize(*bytes, 0);
         }
     }

@@ -121,7 +121,8 @@ async fn read(
         join(&session, first, &agent, call, &requests).await?;
         while let Some(request) = next(&mut messages).await? {
             session.check_token()?;
-            let request = session.hold(request.len())?.attach(request);
+            // A rejected settlement would let finished jobs run again.
+            let request = session.counted(request);
             // Ignore a failed send: it means that the coordinator has already ended the call.
             let _ = requests.send(request).await;
         }

@@ -255,9 +255,22 @@ async fn partly_received_requests_share_one_bound() {
 }
 
 #[tokio::test(flavor = "local")]
+async fn unread_responses_keep_no_request_out() {
+    let session = connect(&worker(), "shop").unwrap();
+    let before = session.worker.clients.memory.used_bytes();
+    let unread = session.count(1 << 30);
+    assert_eq!(session.worker.clients.memory.used_bytes(), before + (1 << 30));
+    assert_eq!(session.arrival().note_buffered(1 << 20), Ok(()));
+    assert!(session.hold(1 << 20).is_ok());
+    drop(unread);
+    assert_eq!(session.worker.clients.memory.used_bytes(), before);
+}
+
+#[tokio::test(flavor = "local")]
 async fn held_requests_keep_only_large_ones_out() {
     let session = connect(&worker(), "shop").unwrap();
     let held = session.hold(1 << 30).unwrap();
+    assert_eq!(session.arrival().note_buffered(100), Ok(()));
     let join = |name_bytes: usize| {
         let join = Join { group: "other".into(), name: "n".repeat(name_bytes), ..Join::default() };
         let request = ConsumeRequest { request: Some(Request::Join(join)) }.encode_to_vec().into();

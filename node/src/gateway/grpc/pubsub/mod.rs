@@ -35,6 +35,7 @@ use super::small::SmallFrames;
 use super::standard::StandardBody;
 use super::status::{bound_message, violation};
 use crate::gateway::trace::trace_of;
+use crate::process_memory::Reservation;
 use crate::worker::{PushTurn, Session, client_name};
 
 const PUSH: &str = "/broky.pubsub.v1.PubSub/Push";
@@ -91,7 +92,7 @@ impl Call {
         let message = requests.next().await.ok_or_else(|| violation("the call holds no request"))??;
         drop(requests);
         let shape = if path == PUSH { Shape::PUBSUB_PUSH } else { Shape::PUBSUB_SUBSCRIBE };
-        shape.weigh(&message)?;
+        let _reservation = Reservation::new(shape.weigh(&message)?)?;
         let prefix = Bytes::copy_from_slice(&frame::prefix(message.len()));
         let mut request = Request::new(Full::new(prefix.chain(message)));
         *request.uri_mut() = http::Uri::from_static(path);
