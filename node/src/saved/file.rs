@@ -47,12 +47,16 @@ pub(super) struct Header {
     /// The evictable part of `retained_bytes`. Files of 0.6.0 and older lack this field and the next ones.
     #[serde(default)]
     pub(super) evictable_bytes: usize,
-    /// See [`broky_ring::disk::has_peers`].
-    #[serde(default)]
+    /// See [`broky_ring::disk::has_peers`]. An older file may have had some.
+    #[serde(default = "has_peers_default")]
     pub(super) has_peers: bool,
     /// A process with a higher incarnation has started after the stop.
     #[serde(default)]
     pub(super) map_version: MapVersion,
+}
+
+fn has_peers_default() -> bool {
+    true
 }
 
 /// A checked file.

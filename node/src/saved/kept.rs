@@ -129,7 +129,7 @@ impl Kept {
             |path: PathBuf| Some(Self { header: Header::of(&path).ok()?, bytes: path.metadata().ok()?.len(), path });
         let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).filter(is_kept);
         let mut files: Vec<Self> = paths.filter_map(open).collect();
-        files.sort_by_key(|file| file.header.unix_ns);
+        files.sort_by_key(|file| file.header.cluster_ns);
         files
     }
 

@@ -15,7 +15,7 @@ use broky_ring::disk::{Size, may_inherit};
 use broky_ring::generation::GenerationId;
 use broky_ring::map::{ClusterMap, VBucket};
 use broky_ring::member::BootId;
-use broky_ring::saved::{Ancestor, Provenance, Trust};
+use broky_ring::saved::{Ancestor, Provenance, Trust, lineage_sum};
 use broky_shard::{Loaded, Outbox, Shard, ShardConfig};
 use tokio::task::spawn_blocking;
 
@@ -170,9 +170,11 @@ impl Saved {
         let lasting_bytes = header.retained_bytes.saturating_sub(header.evictable_bytes);
         // The allocator, the coordinators and new messages need room too.
         let needed_bytes = header.memory_bytes.min(lasting_bytes.saturating_add(lasting_bytes / 2));
+        // After a loss, the holders may be empty.
+        let has_lost_since = lineage_sum(map, |_| None) != header.lineages;
         let is_last_copy = |vbucket: &VBucket| {
             let holders = || vbucket.isr.iter().chain(&vbucket.eligible);
-            let is_behind = holders().all(|holder| *holder != config.me);
+            let is_behind = !has_lost_since && holders().all(|holder| *holder != config.me);
             // After a stop of all nodes, another holder may be about to fail here too.
             let serves = |other: &Member| is_behind || other.incarnation.0 <= header.map_version.0;
             trust.admit(vbucket, config.me, vbucket.lineage, vbucket.epoch).is_some()

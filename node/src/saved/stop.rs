@@ -99,7 +99,12 @@ fn write_draft(
     is_superseded: impl Fn(&Kept) -> bool,
 ) -> io::Result<Writer> {
     let draft = directory.join(DRAFT);
-    let core = Size { core_bytes: core_bytes(shards) + SLACK_BYTES, history_bytes: 0 };
+    let bytes = core_bytes(shards) + SLACK_BYTES;
+    // A core without values displaces no older one.
+    let core = match header.retained_bytes {
+        0 => Size { core_bytes: 0, history_bytes: bytes },
+        _ => Size { core_bytes: bytes, history_bytes: 0 },
+    };
     // An error has the number of bytes for which the disk had room.
     let attempt = |free_bytes| {
         give_way(directory, free_bytes, core, &is_superseded);
