@@ -45,7 +45,7 @@ async fn each_list_of_each_call_is_counted_before_it_is_decoded() {
                 let mut call = connection.call_path(&name).await;
                 call.send(framed(0, request));
                 let end = call.end().await;
-                assert!(end.words.contains("; the limit is "), "{name} {path:?}: {end:?}");
+                assert!(end.words.replace("%20", " ").contains("; the limit is "), "{name} {path:?}: {end:?}");
                 assert!(end.code != ErrorCode::Unspecified && !end.code.is_retryable(), "{name} {path:?}: {end:?}");
                 refused += 1;
             }
