@@ -31,7 +31,7 @@ async fn each_port_logs_a_deletion_once_with_its_user() {
     let lines: Vec<_> = log.lines().filter(|line| line.contains("broky_node::audit")).collect();
     let expected = [
         ["intern", "cancel the job of q with the name a", "cancelled"],
-        ["anonymous", "delete the waiting jobs of q", "done, 2 jobs"],
+        ["a client without an identity", "delete the waiting jobs of q", "done, 2 jobs"],
         ["intern", "POST /groups/q/delete", "200 deleted"],
     ];
     assert_eq!(lines.len(), expected.len(), "{log}");

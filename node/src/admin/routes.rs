@@ -50,7 +50,7 @@ impl Routes<'_> {
 fn audit(admin: &Admin, Call { head, query, certificate, client, .. }: &Call) -> Audit {
     let access = &admin.config.access;
     let user = access.name_of(&access.credential(true, certificate.as_deref(), &head.headers));
-    let user = user.as_deref().or(certificate.as_deref()).unwrap_or("anonymous");
+    let user = user.as_deref().or(certificate.as_deref()).unwrap_or("a client without an identity");
     // No route takes a token in its query, but a caller may try that.
     let parameters: Vec<_> = query.split('&').filter(|pair| !pair.contains("token=")).collect();
     Audit::new(user, *client, format!("POST {}?{}", head.uri.path(), parameters.join("&")).trim_end_matches('?'))
