@@ -91,7 +91,7 @@ impl Forming {
                 // Only the absent process knows whether it has returned since. If so, it reports the split.
                 Some(Some(Relation::Split)) if self.has_left_earlier(&met) => {}
                 Some(Some(Relation::Split)) => {
-                    if is_leaderless && self.is_descendant(&met) {
+                    if self.is_descendant(&met) {
                         self.follow(&met).await;
                     }
                     rivals.push(met);
@@ -170,9 +170,9 @@ impl Forming {
         self.config.matches_name(&met.process) && (is_namesake || lock(&self.absentees).contains(&met.address))
     }
 
-    /// Whether `met` has no raft leader, and is still in an earlier generation, which its node has left.
+    /// Whether `met` is still in an earlier generation, which its node has left.
     fn has_left_earlier(&self, met: &Met) -> bool {
-        let Some((_, theirs)) = met.generation.as_ref().filter(|_| !met.answer.has_leader) else { return false };
+        let Some((_, theirs)) = &met.generation else { return false };
         self.node.map().left_before_end_of(theirs.id(), &met.process.name).is_some()
     }
 
@@ -194,7 +194,7 @@ impl Forming {
         let _changing = self.groups.changing.lock().await;
         let own = self.own_description();
         let relation = own.standpoint().zip(met.standpoint()).map(|((_, own), (_, other))| own.relation_to(&other));
-        let is_released = !own.answer.has_leader && map.has_released(&self.config.name, &self.node.map());
+        let is_released = map.has_released(&self.config.name, &self.node.map());
         if !(relation == Some(Relation::Follow) || is_released) || self.node.has_ended() {
             return;
         }
