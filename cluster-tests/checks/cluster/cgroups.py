@@ -115,7 +115,8 @@ def uploads(cluster: Cluster, seconds: float) -> None:
                     selector.register(client, selectors.EVENT_WRITE)
                 continue
             for key, _ in selector.select(0.1):
-                assert isinstance(client := key.fileobj, socket.socket)
+                assert isinstance(key.fileobj, socket.socket)
+                client = key.fileobj
                 try:
                     sent[client] = (sent[client] + client.send(request[sent[client]:])) % len(request)
                 except BlockingIOError:

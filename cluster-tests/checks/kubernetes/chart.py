@@ -10,8 +10,8 @@ scripts/check kubernetes tests the chart on a real Kubernetes.
 from __future__ import annotations
 
 import json
-import os
 import operator
+import os
 import re
 import shutil
 import subprocess
