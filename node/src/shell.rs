@@ -259,7 +259,13 @@ impl Shell {
         let kept_bytes_max = MemoryLimit::current().map_or(usize::MAX, |limit| limit.most_for_kept());
         let memory = budget(&self.config, shards)?.with_kept_cap(kept_bytes_max);
         if let Some(release) = self.config.release_memory {
-            Guard::install(release, memory.clone(), self.client_memory.clone(), self.hub.clone());
+            Guard::install(
+                release,
+                self.config.threads().get().into(),
+                memory.clone(),
+                self.client_memory.clone(),
+                self.hub.clone(),
+            );
         }
         let config = |shard| ShardConfig {
             shard: ShardId(shard),

@@ -16,6 +16,7 @@ use super::messages::reader;
 use super::report::unix_seconds;
 use crate::client_memory::Purpose;
 use crate::gateway::jobs::{chunks, parse_selection};
+use crate::process_memory::Reservation;
 
 /// The server reads no longer body.
 const BODY_BYTES_MAX: usize = 2 << 20;
@@ -120,6 +121,11 @@ async fn jobs(admin: &Admin, request: Result<JobsRequest, String>, rights: Right
     };
     let action = request.action();
     admin.ask_group(First::Jobs(request)).await.map_or_else(refused, |response| {
+        // JSON can take six bytes for one, and the text is copied.
+        let _reservation = match Reservation::new(8 * prost::Message::encoded_len(&response)) {
+            Ok(reservation) => reservation,
+            Err(refusal) => return refused(refusal),
+        };
         let text = chunks(action, response).collect::<Vec<_>>().concat();
         Answer::Json(String::from_utf8_lossy(text.trim_ascii_end()).into_owned())
     })

@@ -5,8 +5,11 @@
 
 use super::Pressure;
 
-/// The margin is a sixteenth of the limit, but at least 32 MiB, and at most a quarter.
+/// The margin is a sixteenth of the limit, but at least 32 MiB with one node thread, and at most a quarter.
 const MARGIN_BYTES_MIN: usize = 32 << 20;
+/// Each further thread can be decoding a request when clients begin to wait. Up to eight threads count.
+const THREAD_BYTES: usize = 8 << 20;
+const THREADS_MAX: usize = 8;
 /// A byte of traffic is assumed to allocate at most this many bytes.
 const GROWTH_MAX: usize = 16;
 /// The bounds of the traffic between two measurements.
@@ -21,8 +24,9 @@ pub(super) struct Marks {
 }
 
 impl Marks {
-    pub(super) fn of(limit_bytes: usize) -> Self {
-        Self { limit_bytes, margin_bytes: (limit_bytes / 16).max(MARGIN_BYTES_MIN).min(limit_bytes / 4) }
+    pub(super) fn of(limit_bytes: usize, threads: usize) -> Self {
+        let least_bytes = MARGIN_BYTES_MIN + THREAD_BYTES * (threads.clamp(1, THREADS_MAX) - 1);
+        Self { limit_bytes, margin_bytes: (limit_bytes / 16).max(least_bytes).min(limit_bytes / 4) }
     }
 
     /// The mark that lies so many quarters of the margin below the limit.
@@ -68,7 +72,7 @@ mod tests {
 
     #[test]
     fn history_gives_way_before_clients_wait() {
-        let marks = Marks::of(256 * MIB);
+        let marks = Marks::of(256 * MIB, 1);
         let state = |mib| (marks.needs_room(mib * MIB), marks.pressure(mib * MIB));
         let expected =
             [(false, Pressure::None), (true, Pressure::None), (true, Pressure::High), (true, Pressure::Critical)];
@@ -77,7 +81,7 @@ mod tests {
 
     #[test]
     fn ceiling_falls_by_the_excess_once_and_returns_with_the_room() {
-        let marks = Marks::of(256 * MIB);
+        let marks = Marks::of(256 * MIB, 1);
         let ceiling = |used, shards, before| marks.ceiling_bytes(used * MIB, shards * MIB, before * MIB) / MIB;
         assert_eq!(ceiling(222, 208, 208), 208, "a full history alone lowers nothing");
         assert_eq!(ceiling(230, 208, 208), 194);
@@ -88,8 +92,14 @@ mod tests {
     }
 
     #[test]
+    fn more_threads_get_a_wider_margin() {
+        let margin = |(limit, threads)| Marks::of(limit * MIB, threads).margin_bytes / MIB;
+        assert_eq!([(256, 1), (256, 4), (256, 64), (512, 64), (2_048, 64)].map(margin), [32, 56, 64, 88, 128]);
+    }
+
+    #[test]
     fn measurements_come_sooner_near_the_limit() {
-        let marks = Marks::of(2_048 * MIB);
+        let marks = Marks::of(2_048 * MIB, 1);
         assert_eq!([0, 1_952, 2_000].map(|mib| marks.traffic_bytes(mib * MIB)), [16 * MIB, 2 * MIB, 128 << 10]);
     }
 }

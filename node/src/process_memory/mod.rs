@@ -44,7 +44,7 @@ const MEASUREMENT_LIFE: Duration = Duration::from_millis(2);
 /// Without pressure, the kernel's figures are valid for this long. They cost more than those of the process.
 const KERNEL_FIGURES_LIFE: Duration = Duration::from_millis(20);
 /// The margin covers a request that takes up to this much memory.
-const UNRESERVED_BYTES_MAX: usize = 6 << 20;
+const UNRESERVED_BYTES_MAX: usize = 5 << 20;
 /// The history leaves room for the retry of a rejected request for this long.
 const RETRY_WITHIN: Duration = Duration::from_secs(10);
 
@@ -71,6 +71,8 @@ pub(crate) struct Guard {
     system: MemoryLimit,
     /// Returns the allocator's free memory to the system.
     release: fn(),
+    /// The number of node threads.
+    threads: usize,
     budget: Budget,
     clients: Arc<ClientMemory>,
     hub: Arc<Hub>,
@@ -102,7 +104,7 @@ impl Reservation {
         let Some(guard) = GUARD.get().filter(|_| bytes > UNRESERVED_BYTES_MAX) else { return Ok(Self::default()) };
         let mut latest = guard.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let needed_bytes = guard.measure(&mut latest) + guard.reserved_bytes.load(Relaxed) + bytes;
-        if Marks::of(guard.limit_bytes()).pressure(needed_bytes) != Pressure::Critical {
+        if Marks::of(guard.limit_bytes(), guard.threads).pressure(needed_bytes) != Pressure::Critical {
             guard.reserved_bytes.fetch_add(bytes, Relaxed);
             return Ok(Self(bytes));
         }
@@ -160,7 +162,7 @@ fn renewed_pressure() -> Pressure {
 
 impl Guard {
     /// Begins to guard this process. Does nothing on a system that does not report its memory.
-    pub(crate) fn install(release: fn(), budget: Budget, clients: Arc<ClientMemory>, hub: Arc<Hub>) {
+    pub(crate) fn install(release: fn(), threads: usize, budget: Budget, clients: Arc<ClientMemory>, hub: Arc<Hub>) {
         let Some(system) = MemoryLimit::current().filter(|_| anonymous_bytes().is_some()) else { return };
         let now = Instant::now();
         let latest = Mutex::new(Latest { measured_at: now, kernel_at: now, kernel_bytes: 0, rejected: (0, now) });
@@ -170,6 +172,7 @@ impl Guard {
         GUARD.get_or_init(|| Self {
             system,
             release,
+            threads,
             budget,
             clients,
             hub,
@@ -214,7 +217,7 @@ impl Guard {
             latest.kernel_bytes = self.system.kernel_bytes();
             latest.kernel_at = Instant::now();
         }
-        let marks = Marks::of(self.limit_bytes());
+        let marks = Marks::of(self.limit_bytes(), self.threads);
         let (rejected_bytes, rejected_at) = latest.rejected;
         let wanted_bytes = if rejected_at.elapsed() < RETRY_WITHIN { rejected_bytes } else { 0 };
         let mut own_bytes = anonymous_bytes().unwrap_or(0);
@@ -227,8 +230,11 @@ impl Guard {
         let used_bytes = own_bytes + latest.kernel_bytes;
         // Only the system's limit takes history. Below that, `--memory` is the operator's word.
         let before = self.budget.ceiling_bytes();
-        let ceiling =
-            Marks::of(self.system.usable_bytes()).ceiling_bytes(used_bytes + wanted_bytes, shard_bytes, before);
+        let ceiling = Marks::of(self.system.usable_bytes(), self.threads).ceiling_bytes(
+            used_bytes + wanted_bytes,
+            shard_bytes,
+            before,
+        );
         self.budget.set_ceiling(ceiling);
         if ceiling < before {
             self.lowered.send_replace(());

@@ -162,8 +162,10 @@ impl Worker {
         }
         // An empty message takes two bytes, and its rejection or position takes many more.
         self.check_room(ANSWER_BYTES * if push.want_positions { push.messages() } else { push.rejected.len() })?;
-        let rejections =
-            Held::new(&self.clients.incomplete, ANSWER_BYTES * push.rejected.len(), Reservation::default());
+        let is_dense = request.len() < DENSE_BYTES * push.messages();
+        let reservation =
+            if is_dense { Reservation::new(ROUTED_BYTES * push.messages())? } else { Reservation::default() };
+        let rejections = Held::new(&self.clients.incomplete, ANSWER_BYTES * push.rejected.len(), reservation);
         let mut ticket = self.push_admitted(request, push, intake);
         ticket._rejections = rejections;
         Ok(ticket)
@@ -347,6 +349,11 @@ impl Worker {
 
 /// The memory of the rejection or the position of one message.
 const ANSWER_BYTES: usize = 96;
+
+/// The memory of a message while it is routed, stored and answered, besides its bytes.
+const ROUTED_BYTES: usize = 256;
+/// With shorter messages on average, a request takes far more memory than its traffic shows.
+const DENSE_BYTES: usize = 16;
 
 /// The shortest pause between two attempts to resend messages.
 const REROUTE_MIN: Duration = Duration::from_millis(1);

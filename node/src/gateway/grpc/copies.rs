@@ -13,12 +13,15 @@ use prost::Message as _;
 use super::body::ServerBody;
 use super::read::Messages;
 use super::status::{ok_trailers, violation};
+use crate::process_memory::Reservation;
 use crate::worker::Session;
 
 pub(super) async fn copies(session: Session, request: Request<Received>) -> Result<ServerBody, Refusal> {
     let first = Messages::new(&session, request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded).next().await;
     let first = first.ok_or_else(|| violation("the call holds no request"))??;
-    let _held = session.hold(Shape::COPIES.weigh(&first)?)?;
+    let bytes = Shape::COPIES.weigh(&first)?;
+    // A compiled pattern is several times as large as its text.
+    let _held = (session.hold(bytes)?, Reservation::new(8 * bytes)?);
     let request =
         CopiesRequest::decode(first).map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))?;
     let response = frame::encode(&session.copies(request).await?);

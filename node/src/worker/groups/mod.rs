@@ -25,6 +25,7 @@ use broky_host::group::share_rooms;
 use broky_host::shard_view::MappedShard;
 use broky_proto::id::Lineage;
 use broky_proto::time::Timestamp;
+use broky_proto::wire::Shape;
 use broky_records::{NodeRoom, ShardView as _};
 pub(crate) use call::{MemberCall, ResponseReceiver};
 use tokio::sync::{Notify, oneshot};
@@ -33,6 +34,7 @@ use self::actions::Call;
 use self::host::WorkerHost;
 use super::records::RecordsDriver;
 use super::{Worker, WorkerConfig, now_unix_ns, shutting_down};
+use crate::process_memory::Reservation;
 use crate::threads::{Cell, spawn};
 
 /// The coordinator of a worker, with its calls and subscriptions.
@@ -112,7 +114,11 @@ impl Driver {
     pub(super) fn serve(self, MemberCall { mut requests, responses }: MemberCall) {
         spawn(async move {
             let Some(first) = requests.recv().await else { return };
-            match self.tell(|coordinator, host, out| coordinator.open_call(host, first, out)) {
+            // The coordinator rejects a request that cannot be weighed.
+            let reservation = Reservation::new(Shape::CONSUME.weigh(&first).unwrap_or(0));
+            match reservation
+                .and_then(|_held| self.tell(|coordinator, host, out| coordinator.open_call(host, first, out)))
+            {
                 Ok(id) => drop(self.0.groups.calls.borrow_mut().insert(id, Call::new(requests, responses))),
                 Err(refusal) => responses.end(refusal),
             }

@@ -65,7 +65,7 @@ impl Worker {
 impl Held {
     pub(in crate::worker) fn new(total: &RequestBytes, bytes: usize, reservation: Reservation) -> Self {
         if bytes <= SMALL_BYTES_MAX {
-            return Self::default();
+            return Self { request: None, charge: None, _reservation: reservation };
         }
         total.resize(0, bytes);
         Self { request: Some((total.clone(), bytes)), charge: None, _reservation: reservation }

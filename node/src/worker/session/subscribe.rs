@@ -22,6 +22,7 @@ use tokio::time::Sleep;
 use super::end::Expiry;
 use super::{Requests, Session};
 use crate::client_memory::Charge;
+use crate::process_memory::Reservation;
 use crate::threads::Bulk;
 use crate::worker::responders::common_prefix;
 use crate::worker::{StreamProgress, StreamTicket, Worker};
@@ -107,8 +108,9 @@ impl Session {
             Some(Start::Resume(resume)) => resume.cursors.len().saturating_sub(self.vbuckets()),
             None | Some(Start::Live(_) | Start::Earliest(_) | Start::Latest(_)) => 0,
         };
-        let charge = self.charge_reader(shards * (PART_BYTES + filters.sum::<usize>()) + repeats * REPEAT_BYTES)?;
-        let request_charge = self.charge_reader(request_bytes)?;
+        let bytes = shards * (PART_BYTES + filters.sum::<usize>()) + repeats * REPEAT_BYTES;
+        let charge = self.charge_reader(bytes)?;
+        let request_charge = (self.charge_reader(request_bytes)?, Reservation::new(bytes + 2 * request_bytes)?);
         let current = open.current_vbuckets(self.worker.shard.read().config().vbuckets);
         let session = self.clone();
         let agent = agent.to_owned();

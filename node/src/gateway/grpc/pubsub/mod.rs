@@ -92,7 +92,9 @@ impl Call {
         let message = requests.next().await.ok_or_else(|| violation("the call holds no request"))??;
         drop(requests);
         let shape = if path == PUSH { Shape::PUBSUB_PUSH } else { Shape::PUBSUB_SUBSCRIBE };
-        let _reservation = Reservation::new(shape.weigh(&message)?)?;
+        // A subscription copies its patterns several times while it opens.
+        let copies = if path == PUSH { 1 } else { 4 };
+        let _reservation = Reservation::new(copies * shape.weigh(&message)?)?;
         let prefix = Bytes::copy_from_slice(&frame::prefix(message.len()));
         let mut request = Request::new(Full::new(prefix.chain(message)));
         *request.uri_mut() = http::Uri::from_static(path);
