@@ -121,8 +121,8 @@ async fn jobs(admin: &Admin, request: Result<JobsRequest, String>, rights: Right
     };
     let action = request.action();
     admin.ask_group(First::Jobs(request)).await.map_or_else(refused, |response| {
-        // JSON can take six bytes for one, and the text is copied.
-        let _reservation = match Reservation::new(8 * prost::Message::encoded_len(&response)) {
+        // JSON can take six bytes for one, and the text exists three times.
+        let _reservation = match Reservation::new(18 * prost::Message::encoded_len(&response)) {
             Ok(reservation) => reservation,
             Err(refusal) => return refused(refusal),
         };

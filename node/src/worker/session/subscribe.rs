@@ -110,7 +110,8 @@ impl Session {
         };
         let bytes = shards * (PART_BYTES + filters.sum::<usize>()) + repeats * REPEAT_BYTES;
         let charge = self.charge_reader(bytes)?;
-        let request_charge = (self.charge_reader(request_bytes)?, Reservation::new(bytes + 2 * request_bytes)?);
+        // The other shards compile the patterns only after the reservation has ended, so it is twice as large.
+        let request_charge = (self.charge_reader(request_bytes)?, Reservation::new(2 * (bytes + request_bytes))?);
         let current = open.current_vbuckets(self.worker.shard.read().config().vbuckets);
         let session = self.clone();
         let agent = agent.to_owned();
