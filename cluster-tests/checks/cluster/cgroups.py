@@ -218,7 +218,7 @@ def survive(binary: str, limits: list[int], flags: list[str], loads: list[str], 
         cluster.push(b"job\n" * JOBS, "mail")
         push(cluster, "history", 16 << 10, limits[0] * len(limits) // 3)
         history = cluster.nodes[0].metric("broky_memory_used_bytes") / limits[0]
-        assert history > 0.55, f"the history fills only {history:.0%} of the limit"
+        assert history > 0.5, f"the history fills only {history:.0%} of the limit"
         texts = [f"the history fills {history:.0%}"]
         for name in loads:
             try:

@@ -1,12 +1,12 @@
 //! Decides what a measurement of the process' memory means.
 //!
-//! The marks lie within a *margin* below the limit. Its last half stays free for the program's code, and for the work that is
-//! under way when clients begin to wait.
+//! The marks lie within a *margin* below the limit. Three quarters of it stay free for the program's code, and for the work that is
+//! under way when clients begin to wait. One step of eviction alone can copy 32 MiB before it frees any.
 
 use super::Pressure;
 
-/// The margin is a sixteenth of the limit, but at least 32 MiB with one node thread, and at most a quarter.
-const MARGIN_BYTES_MIN: usize = 32 << 20;
+/// The margin is a sixteenth of the limit, but at least this much with one node thread, and at most a quarter of the limit.
+const MARGIN_BYTES_MIN: usize = 56 << 20;
 /// Each further thread can be decoding a request when clients begin to wait. Up to eight threads count.
 const THREAD_BYTES: usize = 8 << 20;
 const THREADS_MAX: usize = 8;
@@ -29,20 +29,20 @@ impl Marks {
         Self { limit_bytes, margin_bytes: (limit_bytes / 16).max(least_bytes).min(limit_bytes / 4) }
     }
 
-    /// The mark that lies so many quarters of the margin below the limit.
-    fn mark_bytes(self, quarters: usize) -> usize {
-        self.limit_bytes - self.margin_bytes / 4 * quarters
+    /// The mark that lies so many eighths of the margin below the limit.
+    fn mark_bytes(self, eighths: usize) -> usize {
+        self.limit_bytes - self.margin_bytes / 8 * eighths
     }
 
     /// Whether a process of this size must return memory to the system.
     pub(super) fn needs_room(self, used_bytes: usize) -> bool {
-        used_bytes > self.mark_bytes(4)
+        used_bytes > self.mark_bytes(8)
     }
 
     pub(super) fn pressure(self, used_bytes: usize) -> Pressure {
-        if used_bytes > self.mark_bytes(2) {
+        if used_bytes > self.mark_bytes(6) {
             Pressure::Critical
-        } else if used_bytes > self.mark_bytes(3) {
+        } else if used_bytes > self.mark_bytes(7) {
             Pressure::High
         } else {
             Pressure::None
@@ -54,13 +54,13 @@ impl Marks {
     /// The ceiling aims below the first mark, so that the allocator can keep some memory. It falls only above that mark, because
     /// a lower measurement includes such memory.
     pub(super) fn ceiling_bytes(self, used_bytes: usize, shard_bytes: usize, before_bytes: usize) -> usize {
-        let fitting = (self.mark_bytes(5) + shard_bytes).saturating_sub(used_bytes);
+        let fitting = (self.mark_bytes(9) + shard_bytes).saturating_sub(used_bytes);
         if self.needs_room(used_bytes) { fitting.min(before_bytes) } else { fitting.max(before_bytes) }
     }
 
     /// The traffic that cannot take the process beyond its last mark.
     pub(super) fn traffic_bytes(self, used_bytes: usize) -> usize {
-        (self.mark_bytes(2).saturating_sub(used_bytes) / GROWTH_MAX).clamp(TRAFFIC_BYTES_MIN, TRAFFIC_BYTES_MAX)
+        (self.mark_bytes(6).saturating_sub(used_bytes) / GROWTH_MAX).clamp(TRAFFIC_BYTES_MIN, TRAFFIC_BYTES_MAX)
     }
 }
 
@@ -76,30 +76,30 @@ mod tests {
         let state = |mib| (marks.needs_room(mib * MIB), marks.pressure(mib * MIB));
         let expected =
             [(false, Pressure::None), (true, Pressure::None), (true, Pressure::High), (true, Pressure::Critical)];
-        assert_eq!([224, 225, 233, 241].map(state), expected);
+        assert_eq!([200, 201, 208, 215].map(state), expected);
     }
 
     #[test]
     fn ceiling_falls_by_the_excess_once_and_returns_with_the_room() {
         let marks = Marks::of(256 * MIB, 1);
         let ceiling = |used, shards, before| marks.ceiling_bytes(used * MIB, shards * MIB, before * MIB) / MIB;
-        assert_eq!(ceiling(222, 208, 208), 208, "a full history alone lowers nothing");
-        assert_eq!(ceiling(230, 208, 208), 194);
-        assert_eq!(ceiling(230, 208, 194), 194, "the shards have not evicted yet");
-        assert_eq!(ceiling(220, 194, 194), 194, "the allocator keeps some memory");
-        assert_eq!(ceiling(204, 194, 194), 206);
+        assert_eq!(ceiling(198, 184, 208), 208, "the process is below the first mark");
+        assert_eq!(ceiling(206, 184, 208), 171);
+        assert_eq!(ceiling(206, 184, 171), 171, "the shards have not evicted yet");
+        assert_eq!(ceiling(197, 171, 171), 171, "the allocator keeps some memory");
+        assert_eq!(ceiling(181, 171, 171), 183);
         assert_eq!(ceiling(900, 194, 194), 0);
     }
 
     #[test]
     fn more_threads_get_a_wider_margin() {
         let margin = |(limit, threads)| Marks::of(limit * MIB, threads).margin_bytes / MIB;
-        assert_eq!([(256, 1), (256, 4), (256, 64), (512, 64), (2_048, 64)].map(margin), [32, 56, 64, 88, 128]);
+        assert_eq!([(256, 1), (256, 4), (256, 64), (512, 64), (2_048, 64)].map(margin), [56, 64, 64, 112, 128]);
     }
 
     #[test]
     fn measurements_come_sooner_near_the_limit() {
         let marks = Marks::of(2_048 * MIB, 1);
-        assert_eq!([0, 1_952, 2_000].map(|mib| marks.traffic_bytes(mib * MIB)), [16 * MIB, 2 * MIB, 128 << 10]);
+        assert_eq!([0, 1_920, 2_000].map(|mib| marks.traffic_bytes(mib * MIB)), [16 * MIB, 2 * MIB, 128 << 10]);
     }
 }

@@ -202,6 +202,11 @@ impl Guard {
         self.lowered.subscribe()
     }
 
+    /// Measures now. Call this after work that allocates much without any traffic.
+    pub(crate) fn check(&self) {
+        self.renew(Duration::ZERO);
+    }
+
     /// Does nothing if the latest measurement is younger than `life`, or if another thread is measuring.
     fn renew(&self, life: Duration) {
         if let Ok(mut latest) = self.latest.try_lock()

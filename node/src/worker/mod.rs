@@ -179,9 +179,12 @@ impl Worker {
 
     /// Evicts history whenever the rest of the process needs its memory.
     async fn keep_giving_room(self: Arc<Self>) {
-        let Some(mut lowered) = Guard::get().map(Guard::watch) else { return };
+        let Some(guard) = Guard::get() else { return };
+        let mut lowered = guard.watch();
         while lowered.changed().await.is_ok() {
             while self.act(Shard::give_room) {
+                // A step copies the messages that it spares, and the allocator keeps their former arenas.
+                guard.check();
                 give_way().await;
             }
         }
