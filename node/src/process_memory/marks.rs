@@ -39,6 +39,11 @@ impl Marks {
         used_bytes > self.mark_bytes(8)
     }
 
+    /// Whether one long step of a shard could take a process of this size to the limit.
+    pub(super) fn is_near(self, used_bytes: usize) -> bool {
+        used_bytes > self.mark_bytes(16)
+    }
+
     pub(super) fn pressure(self, used_bytes: usize) -> Pressure {
         if used_bytes > self.mark_bytes(6) {
             Pressure::Critical

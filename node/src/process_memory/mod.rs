@@ -9,7 +9,8 @@
 //!
 //! One request can take more than the margin of those steps when it is decoded. So it first needs a [`Reservation`].
 //!
-//! Traffic triggers the measurements, not a timer. So a busy thread cannot outrun them, and an idle node sleeps.
+//! Traffic triggers the measurements. So a busy thread cannot outrun them, and an idle node sleeps. But one acknowledgement can
+//! make a shard store and copy many waiting requests. So the control thread also measures, during a burst near the limit.
 //!
 //! The state is global, because its subject is the process. A node that shares its process with others installs no [`Guard`].
 
@@ -25,7 +26,7 @@ use std::time::{Duration, Instant};
 use broky_proto::error::Refusal;
 use broky_proto::v1::ErrorCode;
 use broky_shard::Budget;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 pub(crate) use self::intake::Intake;
 use self::marks::Marks;
@@ -43,6 +44,11 @@ const REPORT_BYTES: usize = 32 << 10;
 const MEASUREMENT_LIFE: Duration = Duration::from_millis(2);
 /// Without pressure, the kernel's figures are valid for this long. They cost more than those of the process.
 const KERNEL_FIGURES_LIFE: Duration = Duration::from_millis(20);
+/// Two measurements within this time show a burst.
+const BURST_GAP: Duration = Duration::from_millis(50);
+/// The control thread then measures so often, and so many times. That outlasts the pause of a follower.
+const WATCH_PERIOD: Duration = Duration::from_millis(1);
+const WATCH_ROUNDS: usize = 3_000;
 /// The margin covers a request that takes up to this much memory.
 const UNRESERVED_BYTES_MAX: usize = 5 << 20;
 /// The history leaves room for the retry of a rejected request for this long.
@@ -83,10 +89,14 @@ pub(crate) struct Guard {
     latest: Mutex<Latest>,
     /// Changes when the shards must evict.
     lowered: watch::Sender<()>,
+    /// Wakes the control thread in a burst near the limit.
+    burst: Notify,
 }
 
 struct Latest {
     measured_at: Instant,
+    /// The latest measurement that work has caused.
+    checked_at: Instant,
     kernel_at: Instant,
     kernel_bytes: usize,
     /// The size of the latest rejected reservation, and its time.
@@ -140,7 +150,7 @@ pub(crate) fn note_transfer(bytes: usize) {
 fn report(bytes: usize) {
     let Some(guard) = GUARD.get() else { return };
     if guard.allowed_bytes.fetch_update(Relaxed, Relaxed, |allowed| allowed.checked_sub(bytes)).is_err() {
-        guard.renew(Duration::ZERO);
+        guard.check();
     }
 }
 
@@ -161,15 +171,22 @@ fn renewed_pressure() -> Pressure {
 }
 
 impl Guard {
-    /// Begins to guard this process. Does nothing on a system that does not report its memory.
+    /// Begins to guard this process. Call this on the control thread. Does nothing on a system that does not report its memory.
     pub(crate) fn install(release: fn(), threads: usize, budget: Budget, clients: Arc<ClientMemory>, hub: Arc<Hub>) {
         let Some(system) = MemoryLimit::current().filter(|_| anonymous_bytes().is_some()) else { return };
         let now = Instant::now();
-        let latest = Mutex::new(Latest { measured_at: now, kernel_at: now, kernel_bytes: 0, rejected: (0, now) });
+        let latest = Mutex::new(Latest {
+            measured_at: now,
+            checked_at: now,
+            kernel_at: now,
+            kernel_bytes: 0,
+            rejected: (0, now),
+        });
         let lowered = watch::Sender::new(());
         let allowed_bytes = AtomicUsize::new(0);
         let reserved_bytes = AtomicUsize::new(0);
-        GUARD.get_or_init(|| Self {
+        let burst = Notify::new();
+        let new = || Self {
             system,
             release,
             threads,
@@ -180,7 +197,19 @@ impl Guard {
             reserved_bytes,
             latest,
             lowered,
-        });
+            burst,
+        };
+        drop(crate::task::spawn(GUARD.get_or_init(new).keep_watching()));
+    }
+
+    async fn keep_watching(&self) {
+        loop {
+            self.burst.notified().await;
+            for _ in 0..WATCH_ROUNDS {
+                tokio::time::sleep(WATCH_PERIOD).await;
+                self.renew(WATCH_PERIOD);
+            }
+        }
     }
 
     pub(crate) fn get() -> Option<&'static Self> {
@@ -202,9 +231,14 @@ impl Guard {
         self.lowered.subscribe()
     }
 
-    /// Measures now. Call this after work that allocates much without any traffic.
+    /// Measures after traffic or other work that allocates, unless another thread is measuring.
     pub(crate) fn check(&self) {
-        self.renew(Duration::ZERO);
+        let Ok(mut latest) = self.latest.try_lock() else { return };
+        let is_burst = std::mem::replace(&mut latest.checked_at, Instant::now()).elapsed() < BURST_GAP;
+        let used_bytes = self.measure(&mut latest);
+        if is_burst && Marks::of(self.limit_bytes(), self.threads).is_near(used_bytes) {
+            self.burst.notify_one();
+        }
     }
 
     /// Does nothing if the latest measurement is younger than `life`, or if another thread is measuring.
