@@ -69,6 +69,13 @@ impl Marks {
     }
 }
 
+/// The memory that the shards may take whatever their ceiling, and do not use yet. Buffers must not take it.
+///
+/// The history keeps half of its room, and several shards also keep their reserve. That makes nine sixteenths of `--memory`.
+pub(super) fn unused_floor_bytes(memory_bytes: usize, shard_bytes: usize) -> usize {
+    (memory_bytes / 16 * 9).saturating_sub(shard_bytes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -94,6 +101,11 @@ mod tests {
         assert_eq!(ceiling(197, 171, 171), 171, "the allocator keeps some memory");
         assert_eq!(ceiling(181, 171, 171), 183);
         assert_eq!(ceiling(900, 194, 194), 0);
+    }
+
+    #[test]
+    fn buffers_leave_an_empty_history_its_floor() {
+        assert_eq!([0, 179, 400].map(|mib| unused_floor_bytes(448 * MIB, mib * MIB) / MIB), [252, 73, 0]);
     }
 
     #[test]

@@ -29,7 +29,7 @@ use broky_shard::Budget;
 use tokio::sync::{Notify, watch};
 
 pub(crate) use self::intake::Intake;
-use self::marks::Marks;
+use self::marks::{Marks, unused_floor_bytes};
 use crate::backlogs::Hub;
 use crate::client_memory::ClientMemory;
 use crate::limits::{MemoryLimit, process_limit_bytes};
@@ -250,7 +250,7 @@ impl Guard {
         }
     }
 
-    /// Acts on the memory that the process uses now, and returns that.
+    /// Acts on the memory that the process uses now. Returns that, with the memory that the shards may still take.
     fn measure(&self, latest: &mut Latest) -> usize {
         if PRESSURE.load(Relaxed) != Pressure::None as u8 || latest.kernel_at.elapsed() >= KERNEL_FIGURES_LIFE {
             latest.kernel_bytes = self.system.kernel_bytes();
@@ -278,13 +278,14 @@ impl Guard {
         if ceiling < before {
             self.lowered.send_replace(());
         }
-        let pressure = marks.pressure(used_bytes);
+        let promised_bytes = used_bytes + unused_floor_bytes(self.budget.limit_bytes(), shard_bytes);
+        let pressure = marks.pressure(promised_bytes);
         PRESSURE.store(pressure as u8, Relaxed);
         if pressure != Pressure::None {
             self.hub.shortages.note(Cause::ProcessMemory);
         }
-        self.allowed_bytes.store(marks.traffic_bytes(used_bytes), Relaxed);
+        self.allowed_bytes.store(marks.traffic_bytes(promised_bytes), Relaxed);
         latest.measured_at = Instant::now();
-        used_bytes
+        promised_bytes
     }
 }
