@@ -59,7 +59,7 @@ impl MemoryLimit {
 /// that is reserved but never used. A node on two cores reserves 300 MiB in this way.
 const UNUSED_ADDRESS_BYTES: u64 = 350 << 20;
 /// The least memory that the default `--memory` leaves of a limit that the node owns, and of one that it shares.
-const OWN_REST_BYTES: u64 = 48 << 20;
+const OWN_REST_BYTES: u64 = 80 << 20;
 const SHARED_REST_BYTES: u64 = 150 << 20;
 /// The fixed part of the process' limit, when that follows from `--memory`.
 const PROCESS_BYTES: usize = 256 << 20;
@@ -283,7 +283,7 @@ mod tests {
             ];
             group("0::/pod/app", V2, &files).unwrap().default_for_messages() >> 20
         };
-        assert_eq!(["268435456", "536870912", "2147483648"].map(|own| default(own, "max", "7")), [208, 448, 1_792]);
+        assert_eq!(["268435456", "536870912", "2147483648"].map(|own| default(own, "max", "7")), [176, 432, 1_792]);
         assert_eq!(default("2147483648", "2147483648", "1\n7"), 1_792);
         assert_eq!(default("2147483648", "max", "7\n8"), 512);
         assert_eq!(default("max", "2147483648", "7"), 512);

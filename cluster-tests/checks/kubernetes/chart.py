@@ -36,7 +36,7 @@ ACCEPTED = {
     "nodes=1": ['[drain, --except, "broky-0",'],
     "nodes=5,tls.secret=mine": ['secretName: "mine"', "scheme: HTTPS", '"broky-0,broky-1,broky-2,broky-3,broky-4"'],
     "resources.limits.memory=8Gi": ["value: 7168MiB"],
-    "resources.limits.memory=256Mi": ["value: 208MiB"],
+    "resources.limits.memory=256Mi": ["value: 176MiB"],
     "env.BROKY_MEMORY=100MiB,env.BROKY_ZONE=a": ['value: "100MiB"', 'value: "a"'],
     "mqtt.enabled=true": ["{name: mqtt, port: 1883, targetPort: clients}"],
     "mqtt.enabled=true,mqtt.port=null": ["{name: mqtt, port: 1883,"],

@@ -316,7 +316,7 @@ def check_saving(cluster: Cluster, folder: str) -> Iterator[str]:
     words = come_up()
     assert before.isdisjoint(cluster.compose("ps", "--quiet").split()), "a changed memory has not replaced every container"
     metrics = get(f"127.0.0.1:{cluster.admins['n1']}", "/metrics") or ""
-    assert f"broky_memory_max_bytes {208 << 20}" in metrics, "the node has not sized itself by MEMORY_LIMIT"
+    assert f"broky_memory_max_bytes {176 << 20}" in metrics, "the node has not sized itself by MEMORY_LIMIT"
     yield f"after `up` with a MEMORY_LIMIT: {words}"
     cluster.compose("down")
     yield f"after `down` and `up`: {come_up()}"

@@ -91,7 +91,7 @@ cgroup, and the volume must fit.
 */}}
 {{- define "broky.memory" -}}
 {{- $mebibytes := include "broky.mebibytes" .Values.resources.limits.memory -}}
-{{ sub $mebibytes (max 48 (div $mebibytes 8)) }}MiB
+{{ sub $mebibytes (max 80 (div $mebibytes 8)) }}MiB
 {{- end -}}
 
 {{/* A size in the forms of `--memory`, as whole MiB. The node itself rejects other forms. */}}
