@@ -34,8 +34,10 @@ const UNREAD_FOR: Duration = Duration::from_millis(20);
 const MESSAGE_OVERHEAD_BYTES: u64 = 1_000;
 /// The shortest time between two turns of a driver.
 const TURN_MIN: Duration = Duration::from_micros(10);
-/// A coordinator *spins* when it asks for so many turns in a row without a pause. Its steps of bulk work need far fewer.
-const HURRIED_TURNS_MAX: u32 = 10_000;
+/// A coordinator *spins* when it asks for so many turns in a row without a pause, beside the steps of its bulk work.
+const HURRIED_TURNS_MAX: u64 = 10_000;
+/// A load is the longest bulk work. It visits each job at most so often.
+const VISITS_PER_JOB: u64 = 4;
 
 /// The coordinator of a worker, with its calls.
 pub(in crate::sim) struct Driver {
@@ -57,12 +59,15 @@ pub(in crate::sim) struct Driver {
     /// When the latest stall or pause has ended.
     late_at: Timestamp,
     /// The turns in a row after which the next one was due at once.
-    hurried_turns: u32,
+    hurried_turns: u64,
+    /// The jobs that one step of bulk work visits. Some worlds have tiny steps.
+    step_jobs: u64,
 }
 
 impl Driver {
     pub(in crate::sim) fn new(settings: Settings) -> Self {
         Self {
+            step_jobs: settings.step_jobs as u64,
             coordinator: Coordinator::new(settings),
             calls: BTreeMap::new(),
             pushed: Vec::new(),
@@ -128,14 +133,13 @@ impl World {
     /// A real coordinator that always has a timeout due takes a whole core.
     fn check_spin(&mut self, at: WorkerId) {
         let now = self.clock(at);
+        let jobs_max = self.checks.coverage.acked;
         let driver = &mut self.worker_mut(at).groups;
         let is_hurried = driver.coordinator.next_timeout().is_some_and(|next| next.since(now) < TURN_MIN);
         driver.hurried_turns = if is_hurried { driver.hurried_turns + 1 } else { 0 };
-        if driver.hurried_turns > HURRIED_TURNS_MAX {
-            self.end_stuck(
-                "no spin",
-                format!("the coordinator of {at} takes {HURRIED_TURNS_MAX} turns without a pause"),
-            );
+        let turns = driver.hurried_turns;
+        if turns > HURRIED_TURNS_MAX + VISITS_PER_JOB * jobs_max / driver.step_jobs {
+            self.end_stuck("no spin", format!("the coordinator of {at} takes {turns} turns without a pause"));
         }
     }
 
