@@ -31,7 +31,8 @@ impl SeenLosses {
     pub(crate) fn add(&self, vbucket: VBucketId, loss: Loss) {
         let mut all = self.lock();
         let pending = all.get(&vbucket).filter(|seen| seen.is_recent() && !seen.is_recorded);
-        if pending.is_none_or(|seen| seen.loss.merge(loss) != seen.loss) {
+        let loss = pending.map_or(loss, |seen| seen.loss.merge(loss));
+        if pending.is_none_or(|seen| seen.loss != loss) {
             all.insert(vbucket, Seen { loss, at: Instant::now(), is_recorded: false });
             self.news.notify_one();
         }
@@ -44,7 +45,14 @@ impl SeenLosses {
         for (vbucket, seen) in all.iter_mut() {
             seen.is_recorded |= !record.lacks(*vbucket, seen.loss);
         }
-        all.iter().filter(|(_, seen)| !seen.is_recorded).map(|(vbucket, seen)| (*vbucket, seen.loss)).collect()
+        // In an open report, a late note of an earlier recovery can make this one count again.
+        let is_due = |vbucket: &VBucketId, seen: &Seen| {
+            !seen.is_recorded || record.vbuckets().get(vbucket).is_some_and(|known| seen.explains(*known))
+        };
+        all.iter()
+            .filter(|(vbucket, seen)| is_due(vbucket, seen))
+            .map(|(vbucket, seen)| (*vbucket, seen.loss))
+            .collect()
     }
 
     /// The lineage that a vbucket has recently begun without a copy, or perhaps without one.
@@ -60,6 +68,10 @@ impl SeenLosses {
 }
 
 impl Seen {
+    fn explains(&self, known: Loss) -> bool {
+        matches!(self.loss.kept, Kept::Copy { .. }) && known.merge(self.loss) != known
+    }
+
     fn is_recent(&self) -> bool {
         self.at.elapsed() < Duration::from_hours(REPORT_HOURS.into())
     }

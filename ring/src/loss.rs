@@ -12,6 +12,7 @@
 //! Below that level, the record is empty, because older nodes apply the same log.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use broky_proto::id::{Lineage, MapVersion, VBucketId};
 use serde::{Deserialize, Serialize};
@@ -41,7 +42,9 @@ pub struct Losses {
 pub struct Loss {
     /// The lineage that follows the loss.
     pub lineage: Lineage,
-    /// The data with which that lineage begins.
+    /// `kept` is the result of all losses from this lineage up to `lineage`. A copy tells nothing about the start of its own lineage.
+    pub first: Lineage,
+    /// The data with which `lineage` begins.
     pub kept: Kept,
 }
 
@@ -62,12 +65,36 @@ pub enum Kept {
 }
 
 impl Loss {
+    /// The loss before `lineage`, while its result is unknown.
+    #[must_use]
+    pub fn unknown(lineage: Lineage) -> Self {
+        Self { lineage, first: lineage, kept: Kept::Unknown }
+    }
+
+    /// The result of a recovery that has opened `lineage` with a log of the lineage `former`.
+    #[must_use]
+    pub fn recovered(Range { start: former, end: lineage }: Range<Lineage>, kept: Kept) -> Self {
+        Self { lineage, first: lineage.min(after(former)), kept }
+    }
+
     /// Combines two losses of one vbucket. The first loss of all copies stays, because no later recovery brings that data back.
-    /// Otherwise the later loss counts.
+    /// For the same reason, an unknown result stays until a copy from before that loss appears. Otherwise the later loss counts.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
-        let rank = |loss: Self| (loss.kept == Kept::Nothing, loss.lineage, loss.kept != Kept::Unknown);
-        if self.kept != Kept::Nothing && rank(other) > rank(self) { other } else { self }
+        match (self.kept, other.kept) {
+            (Kept::Nothing, _) => self,
+            (_, Kept::Nothing) => other,
+            (Kept::Copy { .. }, _) if other.lineage <= self.lineage => self,
+            (Kept::Copy { .. }, Kept::Copy { .. }) if other.first <= after(self.lineage) => {
+                Self { first: self.first.min(other.first), ..other }
+            }
+            (Kept::Copy { .. }, _) => other,
+            (Kept::Unknown, Kept::Copy { .. }) if other.first <= self.first => {
+                let rest = Self { first: self.first.max(after(other.lineage)), ..self };
+                if other.lineage < self.lineage { rest } else { other }
+            }
+            (Kept::Unknown, _) => Self { lineage: self.lineage.max(other.lineage), ..self },
+        }
     }
 }
 
@@ -150,4 +177,8 @@ impl Losses {
         let is_due = earlier.hours + 1 == REPORT_HOURS;
         is_due || earlier.vbuckets.iter().all(|(vbucket, loss)| !self.lacks(*vbucket, *loss))
     }
+}
+
+fn after(lineage: Lineage) -> Lineage {
+    Lineage(lineage.0.saturating_add(1))
 }

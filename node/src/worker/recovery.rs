@@ -82,7 +82,8 @@ impl Worker {
     pub(super) fn note_recovered(&self, shard: &mut Shard) {
         for recovered in shard.take_recovered() {
             let copy = Kept::Copy { messages: recovered.messages, values: recovered.values as u64 };
-            let loss = Loss { lineage: recovered.lineage, kept: if recovered.has_copy { copy } else { Kept::Nothing } };
+            let kept = if recovered.has_copy { copy } else { Kept::Nothing };
+            let loss = Loss::recovered(recovered.former..recovered.lineage, kept);
             self.recovered.set(self.recovered.get().combine(Recovered::of([loss]), u64::saturating_add));
             self.hub.losses.add(recovered.vbucket, loss);
         }

@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use super::ClusterState;
 use crate::level::Level;
-use crate::loss::{Kept, Loss};
+use crate::loss::Loss;
 use crate::map::VBucket;
 use crate::member::Member;
 
@@ -68,7 +68,7 @@ impl ClusterState {
         for ((id, now), (_, before)) in self.map.vbuckets().zip(earlier.map.vbuckets()) {
             let lost = before.has_holders()
                 && before.isr.iter().chain(&before.eligible).all(|holder| !self.map.is_current(*holder));
-            let is_unrecorded = self.map.losses.lacks(id, Loss { lineage: now.lineage, kept: Kept::Unknown });
+            let is_unrecorded = self.map.losses.lacks(id, Loss::unknown(now.lineage));
             let must_record = now.lineage != before.lineage && earlier.map.level >= Level::LOSSES;
             let rules = all([
                 (now.version >= before.version, "vbucket versions do not go back"),

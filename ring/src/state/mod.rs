@@ -45,7 +45,7 @@ use thiserror::Error;
 
 use crate::command::{BATCH_MAX, Command, Effect, Outcome};
 use crate::level::Level;
-use crate::loss::{Kept, Loss};
+use crate::loss::Loss;
 use crate::map::{ClusterMap, Node, VBucket};
 use crate::member::{BootId, Copies, LogIndex};
 
@@ -219,7 +219,7 @@ impl ClusterState {
         }
         tally.replace(before.leader, after.leader);
         if after.lineage != before.lineage && self.map.level >= Level::LOSSES {
-            self.map.losses.add(after.version, id, Loss { lineage: after.lineage, kept: Kept::Unknown });
+            self.map.losses.add(after.version, id, Loss::unknown(after.lineage));
         }
         self.map.version = after.version;
         if let Some(place) = self.map.vbuckets.get_mut(usize::from(id.0)) {

@@ -45,6 +45,8 @@ pub struct Recovered {
     pub vbucket: VBucketId,
     /// The new lineage.
     pub lineage: Lineage,
+    /// The lineage of the copy, before the recovery.
+    pub former: Lineage,
     /// False when no replica had a copy. The copy of a vbucket without messages counts as one.
     pub has_copy: bool,
     /// The offset after the copy's last message, before the recovery.
@@ -72,7 +74,15 @@ impl Roles<'_> {
         let values = self.delivery.retained().from(vbucket, Offset::ZERO).count();
         let summary = self.held_mut(vbucket).summary();
         let has_copy = summary.synced > Epoch::default() || summary.epochs.latest().is_some();
-        let recovered = Recovered { vbucket, lineage, has_copy, end: log.end(), messages: log.messages(), values };
+        let recovered = Recovered {
+            vbucket,
+            lineage,
+            former: log.lineage(),
+            has_copy,
+            end: log.end(),
+            messages: log.messages(),
+            values,
+        };
         self.held_mut(vbucket).open(lineage, base);
         self.delivery.continue_in(vbucket, lineage, base);
         if log.high_watermark() < base {

@@ -75,7 +75,7 @@ pub(crate) async fn keep_recording(admin: Arc<Admin>) {
         if earlier.level() < Level::LOSSES {
             let both = map.vbuckets().zip(earlier.vbuckets());
             for ((id, vbucket), _) in both.filter(|((_, now), (_, before))| now.lineage != before.lineage) {
-                admin.hub.losses.add(id, Loss { lineage: vbucket.lineage, kept: Kept::Unknown });
+                admin.hub.losses.add(id, Loss::unknown(vbucket.lineage));
             }
         }
         if let Some(command) = admin.next_note(&map).or_else(|| hour.look(Instant::now(), map.losses().hour())) {
@@ -181,7 +181,7 @@ fn finished(map: &ClusterMap, unrecorded: Vec<(VBucketId, Loss)>, answered: &Rec
 /// The vbuckets that have ever had a loss.
 fn past_losses(map: &ClusterMap) -> impl Iterator<Item = (VBucketId, Loss)> {
     let lost = map.vbuckets().filter(|(_, vbucket)| vbucket.lineage > first_lineage(map.cluster()));
-    lost.map(|(id, vbucket)| (id, Loss { lineage: vbucket.lineage, kept: Kept::Unknown }))
+    lost.map(|(id, vbucket)| (id, Loss::unknown(vbucket.lineage)))
 }
 
 /// The past of a cluster without a recent loss. A new cluster can replace one that has lost everything, and cannot know that.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::generation::GenerationId;
-use crate::loss::{GROUPS_MAX, Losses, REPORT_HOURS};
+use crate::loss::{GROUPS_MAX, Kept, Losses, REPORT_HOURS};
 
 const COPY: Kept = Kept::Copy { messages: 5, values: 1 };
 
@@ -17,7 +17,7 @@ fn after_a_loss(level: Level) -> Cluster {
 }
 
 fn note(cluster: &mut Cluster, kept: Kept, groups: Vec<String>, unix_s: i64) {
-    let vbuckets = vec![(VB, Loss { lineage: cluster.vb().lineage, kept })];
+    let vbuckets = vec![(VB, Loss { kept, ..Loss::unknown(cluster.vb().lineage) })];
     cluster.apply(Command::NoteLosses { vbuckets, groups, unix_s });
 }
 
@@ -76,9 +76,27 @@ fn later_recovery_and_refounding_do_not_hide_that_no_copy_was_left() {
 }
 
 #[test]
+fn second_recovery_explains_an_unnoted_one_only_with_a_copy_from_before_both() {
+    let result = |notes: &[(u64, u64)]| {
+        let mut cluster = after_a_loss(Level::LOSSES);
+        cluster.register("a");
+        assert_eq!(cluster.vb().lineage, Lineage(2));
+        for (former, lineage) in notes {
+            let vbuckets = vec![(VB, Loss::recovered(Lineage(*former)..Lineage(*lineage), COPY))];
+            cluster.apply(Command::NoteLosses { vbuckets, groups: Vec::new(), unix_s: 0 });
+        }
+        kept(cluster.state.map())[0]
+    };
+    assert_eq!(result(&[(1, 2)]), Kept::Unknown, "lineage 1 may have begun empty");
+    assert_eq!(result(&[(0, 1)]), Kept::Unknown, "lineage 2 may have begun empty");
+    assert_eq!(result(&[(0, 2)]), COPY);
+    assert_eq!(result(&[(0, 1), (1, 2)]), COPY);
+}
+
+#[test]
 fn record_is_bounded_and_then_counts_each_group_without_a_copy_as_lost() {
     let mut cluster = after_a_loss(Level::LOSSES);
-    let foreign = (VBucketId(2), Loss { lineage: Lineage(1), kept: Kept::Nothing });
+    let foreign = (VBucketId(2), Loss::recovered(Lineage(0)..Lineage(1), Kept::Nothing));
     cluster.apply(Command::NoteLosses { vbuckets: vec![foreign], groups: vec!["x".repeat(1_000)], unix_s: 0 });
     assert_eq!(kept(cluster.state.map()).len(), 2);
     assert!(cluster.state.map().losses().groups().is_empty());
