@@ -103,6 +103,8 @@ pub struct Save {
     pub summary: String,
     /// The estimated size of the whole file.
     pub needed_bytes: u64,
+    /// Whether the save needs the room of a file that the status offers. Restore or copy that file before the stop.
+    pub displaces_file: bool,
 }
 
 impl Save {

@@ -133,9 +133,10 @@ impl Kept {
         files
     }
 
-    /// The size, if the core is as large as the memory of its values.
+    /// The size, if the core is as large as the memory of its values. A file of version 1 cannot lose a part.
     pub(super) fn estimate(&self) -> Size {
-        self.size_with(self.header.retained_bytes as u64)
+        let is_version_1 = self.header.vbuckets.is_none();
+        self.size_with(if is_version_1 { self.bytes } else { self.header.retained_bytes as u64 })
     }
 
     /// Whether the file has values or jobs that the cluster of this map may lack.

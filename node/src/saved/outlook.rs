@@ -18,14 +18,19 @@ const FILES_MAX: usize = 8;
 
 /// The result of a save of this size by the node `name`, if the node stopped now.
 pub(crate) fn foresee(name: &str, directory: &Path, map: &ClusterMap, size: Size) -> Save {
+    foresee_with(free_bytes(directory), name, directory, map, size)
+}
+
+pub(super) fn foresee_with(free_bytes: u64, name: &str, directory: &Path, map: &ClusterMap, size: Size) -> Save {
     let size_of = |file: &Kept| match file.estimate() {
         // The save deletes a file that it supersedes.
         size if file.is_covered_by(map) => Size { core_bytes: 0, history_bytes: size.bytes() },
         size => size,
     };
-    let mut kept: Vec<Size> = Kept::all(directory).iter().map(size_of).collect();
-    let fitting = make_room(free_bytes(directory), size, &mut kept);
-    let (keeps, summary) = match (rustix::fs::access(directory, Access::WRITE_OK), fitting) {
+    let files = Kept::all(directory);
+    let mut kept: Vec<Size> = files.iter().map(size_of).collect();
+    let fitting = make_room(free_bytes, size, &mut kept);
+    let (keeps, mut summary) = match (rustix::fs::access(directory, Access::WRITE_OK), fitting) {
         (Err(error), _) => (Save::NOTHING, format!("nothing, because --data-dir is not writable: {error}")),
         (Ok(()), None) => (Save::NOTHING, "nothing, because the disk lacks room for the values and jobs".to_owned()),
         (Ok(()), Some(fitting)) if fitting == size => (Save::ALL, "everything".to_owned()),
@@ -33,7 +38,12 @@ pub(crate) fn foresee(name: &str, directory: &Path, map: &ClusterMap, size: Size
             (Save::CORE, "values and jobs, but the disk lacks room for the oldest messages".to_owned())
         }
     };
-    Save { node: name.to_owned(), keeps: keeps.to_owned(), summary, needed_bytes: size.bytes() }
+    let displaces_file = keeps != Save::NOTHING
+        && files.iter().zip(kept).any(|(file, left)| file.is_offered(map) && left.core_bytes == 0);
+    if displaces_file {
+        summary.push_str(", and for lack of room delete a kept file whose values and jobs the cluster may lack");
+    }
+    Save { node: name.to_owned(), keeps: keeps.to_owned(), summary, needed_bytes: size.bytes(), displaces_file }
 }
 
 /// The files of the node `name` with values or jobs that the cluster of this map may lack, newest first.

@@ -20,6 +20,7 @@ use prost::Message as _;
 
 use super::file::{Header, SavedFile, write_core, write_history};
 use super::kept::{CUT, KEPT, give_way, keep, restore_command};
+use super::outlook::foresee_with;
 
 const CLUSTER: ClusterId = ClusterId([5; 16]);
 
@@ -56,7 +57,7 @@ impl Stopped {
             cluster_ns: 0,
             unix_ns: 0,
             memory_bytes: 0,
-            retained_bytes: 0,
+            retained_bytes: old.delivery().retained().bytes(),
             lineages: 0,
             vbuckets: Some(4),
             generation: None,
@@ -198,6 +199,20 @@ fn kept_file_loses_its_history_first_and_its_core_only_to_a_core_that_then_fits(
     assert!(!draft.exists());
     assert_eq!(core_of(&stopped.load(&fs::read(&kept).unwrap()).unwrap()), core_of(&stopped.old));
     assert_eq!(left_after(0, 1, 0), 0);
+}
+
+#[test]
+fn outlook_warns_when_a_save_would_displace_an_offered_file() {
+    let mut stopped = Stopped::new("outlook");
+    keep(&stopped.folder, "whole", KEPT).unwrap();
+    let before_loss = stopped.state.map().clone();
+    stopped.state.doubt(LogIndex(100));
+    let size = Size { core_bytes: stopped.whole.len() as u64, history_bytes: 0 };
+    let save = |free_bytes, map| foresee_with(free_bytes, "a", &stopped.folder, map, size);
+    let displacing = save(0, stopped.state.map());
+    assert!(displacing.displaces_file && displacing.summary.contains("delete a kept file"), "{displacing:?}");
+    assert!(!save(size.core_bytes, stopped.state.map()).displaces_file);
+    assert!(!save(0, &before_loss).displaces_file);
 }
 
 #[test]

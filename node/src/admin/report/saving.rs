@@ -75,12 +75,16 @@ impl Admin {
         outlook
     }
 
-    /// The remark for the answer to whether a node may stop. Empty unless a node would save less than it has.
+    /// The remark for the answer to whether a node may stop. Empty unless a save would leave less than the node has.
     pub(crate) async fn warning_before_stop(self: &Arc<Self>) -> String {
         let nodes = self.all_savings(BEFORE_STOP_WITHIN).await;
-        let saves = nodes.into_iter().filter_map(|node| node.save).filter(|save| save.keeps != Save::ALL);
-        match in_words(&Vec::from_iter(saves)) {
+        let mut saves: Vec<Save> = nodes.into_iter().filter_map(|node| node.save).collect();
+        saves.retain(|save| save.keeps != Save::ALL || save.displaces_file);
+        match in_words(&saves) {
             words if words.is_empty() => words,
+            words if saves.iter().any(|save| save.displaces_file) => {
+                format!(". Warning: {words}. Restore or copy the kept files first. A stop of all nodes can lose data")
+            }
             words => format!(". Warning: {words}. A stop of all nodes can lose data"),
         }
     }
