@@ -185,7 +185,7 @@ TABLE = [
           f"scripts/check memory --binary {BROKY}; scripts/check shortages --binary {BROKY}",
           needs=("build-release",), tools=("linux",)),
     Stage("cgroups", GATE, STRAINS, "nodes with default settings survive bursts and a save in cgroups of 256 MiB",
-          f"scripts/check cgroups --binary {BROKY} --workers 4 --loads burst uploads restart", needs=("build-release",), tools=("linux", "root")),
+          f"scripts/check cgroups --binary {BROKY} --workers 4 --loads uploads rooms full-burst restart", needs=("build-release",), tools=("linux", "root")),
     Stage("threads", GATE, STRAINS, "a light load runs on one thread, and a heavy one on all",
           f"scripts/check threads --binary {BROKY}", needs=("build-release",), tools=("linux",)),
     Stage("compose", GATE, WAITS, "three containers, one of them killed; with TLS; stopped and started with all data",
@@ -240,11 +240,8 @@ TABLE = [
               PROPTEST_RNG_SEED=$round cargo test --workspace --test check --test codec --test group --test model --test properties -- \
                   properties:: panics_a_broker model:: any_history any_commands
           done""", needs=("clippy",), variables=CLIPPY),
-    # The large worlds 42 and 86 break the rule `no spin`: see docs/PLAN.md.
-    Stage("sim", GATE, COMPUTES, "the simulator's tests of large worlds, 98 large seeds and 1,100 small ones",
-          f"cargo test {SEED_TESTS}; {SIM} --worlds large --seeds 42; {SIM} --worlds large --from 43 --seeds 43;"
-          f" {SIM} --worlds large --from 87 --seeds 13;"
-          f" {SIM} --worlds small --seeds 1000;"
+    Stage("sim", GATE, COMPUTES, "the simulator's tests of large worlds, 100 large seeds and 1,100 small ones",
+          f"cargo test {SEED_TESTS}; {SIM} --worlds large --seeds 100; {SIM} --worlds small --seeds 1000;"
           f" {SIM} --worlds small --seeds 100 --set sick_every_ms=4000 --set majority_every_ms=0",
           needs=("build-sim",), locks="sim", variables=CLIPPY),
     # Without optimization, because scripts/control-sim compiles all its libraries again.
@@ -333,7 +330,7 @@ TABLE = [
           f"scripts/check memory --binary {BROKY} --fill 512 2048 8192", needs=("build-release",), tools=("linux",)),
     Stage("cgroups-long", LONG, STRAINS, "the worst loads in cgroups of up to 2 GiB, on five nodes, and on nodes of different sizes",
           f"scripts/check cgroups --binary {BROKY} --limits 256 512 2048 256,512,2048 256,256,256,256,256;"
-          f" scripts/check cgroups --binary {BROKY} --workers 4 --limits 256 512",
+          f" scripts/check cgroups --binary {BROKY} --workers 4 --limits 256 512 --shrink",
           needs=("build-release",), tools=("linux", "root")),
     Stage("broadcast", LONG, STRAINS, "10 MB for each of 2,000 MQTT sessions, on one node and on three with a kill",
           f"scripts/check mqtt --binary {BROKY} --wheel {WHEEL}/*.whl broadcast-1 broadcast-3",

@@ -63,6 +63,8 @@ const OWN_REST_BYTES: u64 = 80 << 20;
 const SHARED_REST_BYTES: u64 = 150 << 20;
 /// The fixed part of the process' limit, when that follows from `--memory`.
 const PROCESS_BYTES: usize = 256 << 20;
+/// The memory that a process needs beside the values that it loads.
+const LOAD_BYTES: usize = 48 << 20;
 /// The fixed part of a node's minimum memory overhead. With a full log, a node needs `--memory`, a further sixteenth of
 /// `--memory`, and this many bytes.
 ///
@@ -95,10 +97,10 @@ impl MemoryLimit {
         usize::try_from(half.max(least)).unwrap_or(usize::MAX)
     }
 
-    /// The most values and groups that fit: nine sixteenths of the limit, less 20 MiB. The allocator wastes a third as much, and
+    /// The most values and groups that fit: nine sixteenths of the limit, less 36 MiB. The allocator wastes a third as much, and
     /// the history and the process' margin need the rest.
     pub(crate) fn most_for_kept(&self) -> usize {
-        (self.usable_bytes() / 16 * 9).saturating_sub(20 << 20).max(self.usable_bytes() / 4)
+        (self.usable_bytes() / 16 * 9).saturating_sub(36 << 20).max(self.usable_bytes() / 4)
     }
 
     pub(crate) fn usable_bytes(&self) -> usize {
@@ -123,6 +125,17 @@ impl MemoryLimit {
 /// of other nodes also need memory here.
 pub(crate) fn process_limit_bytes(memory_bytes: usize, connection_bytes: usize) -> usize {
     memory_bytes.saturating_add(memory_bytes / 4 + PROCESS_BYTES + 2 * connection_bytes)
+}
+
+/// The least limit under which a process can load so many bytes of values and groups. The allocator wastes up to a third as much.
+pub(crate) fn limit_for_load(kept_bytes: usize) -> usize {
+    kept_bytes.saturating_add(kept_bytes / 3 + LOAD_BYTES)
+}
+
+/// The limit of a container whose default `--memory` is at least this large.
+pub(crate) fn limit_for_memory(memory_bytes: usize) -> usize {
+    let rest_bytes = (memory_bytes as u64).div_ceil(7).max(OWN_REST_BYTES);
+    memory_bytes.saturating_add(usize::try_from(rest_bytes).unwrap_or(usize::MAX))
 }
 
 /// Adds up the sockets and the other kernel memory in the `memory.stat` of a cgroup of version 2.
@@ -301,6 +314,15 @@ mod tests {
         for mebibytes in [64, 300, 2_048, 8_192, 1 << 20] {
             let limit = MemoryLimit { bytes: mebibytes << 20, source: LimitSource::Machine, own_group: None };
             assert!(limit.has_room_for(limit.most_for_messages()), "{mebibytes} MiB");
+        }
+    }
+
+    #[test]
+    fn named_limit_has_the_wanted_default_memory() {
+        for memory_bytes in [64, 300, 561, 5_000].map(|mebibytes| mebibytes << 20) {
+            let bytes = limit_for_memory(memory_bytes) as u64;
+            let limit = MemoryLimit { bytes, source: LimitSource::ControlGroup, own_group: Some(PathBuf::new()) };
+            assert_eq!(limit.default_for_messages() >> 20, memory_bytes >> 20);
         }
     }
 

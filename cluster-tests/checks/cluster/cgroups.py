@@ -159,6 +159,12 @@ def restart(cluster: Cluster, _: float) -> None:
     cluster.start(300)
 
 
+def add_data(cluster: Cluster) -> None:
+    cluster.push("".join(f"value.{number}:v\n" for number in range(VALUES)).encode(), "--keyed=:", "--retain")
+    cluster.create_group("mail", "mail")
+    cluster.push(b"job\n" * JOBS, "mail")
+
+
 def check_data(cluster: Cluster) -> None:
     def has_values() -> bool:
         reading = cluster.run("sub", "value.*", "--from", "latest", "--until-end", stdout=subprocess.PIPE)
@@ -166,14 +172,17 @@ def check_data(cluster: Cluster) -> None:
 
     def takes_push(node: Node) -> bool:
         with suppress(OSError):
-            return post(node.address, "/v1/push/probe", bytes(100_000))[0] == 200
+            status, answer = post(node.address, "/v1/push/probe", bytes(100_000))
+            assert status == 200 or status == 429 or status >= 500, f"a client would not retry after {status} {answer}"
+            return status == 200
         return False
 
     cluster.wait_for("all values are there", has_values)
     cluster.wait_for_group("mail", "all jobs are there", lag_messages=JOBS)
     for node in cluster.nodes:
         cluster.wait_for(f"{node.name} takes a push", partial(takes_push, node))
-        cluster.wait_until_may_stop(node, 300)
+        if len(cluster.nodes) > 1:
+            cluster.wait_until_may_stop(node, 300)
 
 
 @contextmanager
@@ -213,9 +222,7 @@ def survive(binary: str, limits: list[int], flags: list[str], loads: list[str], 
         for node, limit in zip(cluster.nodes, limits):
             stack.enter_context(confined(node, limit))
         stack.enter_context(cluster)
-        cluster.push("".join(f"value.{number}:v\n" for number in range(VALUES)).encode(), "--keyed=:", "--retain")
-        cluster.create_group("mail", "mail")
-        cluster.push(b"job\n" * JOBS, "mail")
+        add_data(cluster)
         push(cluster, "history", 16 << 10, limits[0] * len(limits) // 3)
         history = cluster.nodes[0].metric("broky_memory_used_bytes") / limits[0]
         assert history > 0.5, f"the history fills only {history:.0%} of the limit"
@@ -231,13 +238,38 @@ def survive(binary: str, limits: list[int], flags: list[str], loads: list[str], 
     return ", ".join(texts)
 
 
+def shrink(binary: str, flags: list[str], size: int) -> str:
+    """A node saves a large cache, and starts in a far smaller container. Alone, it must name a limit that then suffices."""
+    cluster = Cluster(binary, "--save-on-stop", *flags, "--memory", "896MiB", size=size, has_data=True)
+    node = cluster.nodes[0]
+    with cluster:
+        add_data(cluster)
+        cache = b"".join(f"cache.{number}:".encode().ljust(4_200, b"x") + b"\n" for number in range(50_000))
+        cluster.push(cache, "--keyed=:", "--retain", "--evictable")
+        if size > 1:
+            cluster.wait_until_may_stop(node)
+        node.stop()
+        node.flags = [flag for flag in node.flags if flag not in ("--memory", "896MiB")]
+        limit = 256
+        if size == 1:
+            with confined(node, limit * MIB):
+                node.start()
+                assert node.process.wait(120) == os.EX_IOERR, node.describe_end()
+            limit, = map(int, re.findall(r"a memory limit of (\d+)MiB", node.log_text()))
+        with confined(node, limit * MIB), peaks(node) as peak:
+            cluster.start(120)
+            check_data(cluster)
+    return f"the node starts with {limit} MiB, and takes {peak[0]} MiB"
+
+
 def main() -> None:
     parser = new_parser(__doc__)
-    parser.add_argument("--limits", nargs="+", default=["256"], metavar="MIB",
+    parser.add_argument("--limits", nargs="*", default=["256"], metavar="MIB",
                         help="the limit of three nodes, or one for each node, the lowest first: 256,512,2048")
     parser.add_argument("--workers", help="default: the nodes' own choice")
     parser.add_argument("--loads", nargs="+", choices=LOADS, default=list(LOADS))
     parser.add_argument("--seconds", type=float, default=2, help="the length of a load, beside its pause")
+    parser.add_argument("--shrink", action="store_true", help="also load a saved file in a smaller container")
     options = parser.parse_args()
     if os.geteuid():
         unavailable("this check makes cgroups", "run it as root")
@@ -248,4 +280,8 @@ def main() -> None:
         sizes = [int(mib) * MIB for mib in text.split(",")]
         return sizes * 3 if len(sizes) == 1 else sizes
 
-    in_turn({f"{text} MiB": partial(survive, options.binary, limits(text), flags, options.loads, options.seconds) for text in options.limits})
+    parts = {f"{text} MiB": partial(survive, options.binary, limits(text), flags, options.loads, options.seconds) for text in options.limits}
+    if options.shrink:
+        parts["smaller container, alone"] = partial(shrink, options.binary, flags, 1)
+        parts["smaller container, beside others"] = partial(shrink, options.binary, flags, 3)
+    in_turn(parts)

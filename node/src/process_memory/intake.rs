@@ -5,11 +5,14 @@
 //!
 //! Waiting frees no incomplete request. So a connection ends when it has waited for long. The deadlines differ, so that the other
 //! connections can complete their requests in the freed memory.
+//!
+//! Values and queues alone can keep the pressure high, and no wait frees those. So one heavy connection at a time gets a *pass*.
 
 use std::future::Future as _;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::pin::Pin;
+use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -26,15 +29,25 @@ const CHECK_PERIOD: Duration = Duration::from_millis(25);
 const WAIT_MIN: Duration = Duration::from_secs(2);
 /// Under critical pressure, a heavy connection waits only this fraction of its time. The kernel may still be buffering its bytes.
 const CRITICAL_DIVISOR: u32 = 32;
+/// Under high pressure, the process gives one pass in each period. A pass allows reads of this size.
+const PASS_PERIOD: Duration = Duration::from_millis(100);
+const PASS_BYTES: usize = 1 << 20;
 
+static PASSES: Passes = Passes(Mutex::new(None));
 static COMPLAINTS: std::sync::LazyLock<LogLimit> = std::sync::LazyLock::new(LogLimit::default);
 
 /// The reading side of one client connection.
 #[derive(Default, Debug)]
 pub(crate) struct Intake {
     is_heavy: bool,
+    /// The unused part of its latest pass, and the end of that pass.
+    pass_bytes: usize,
+    pass_until: Option<Instant>,
     wait: Option<Box<Wait>>,
 }
+
+/// When the next pass is due. `None` before the first one.
+struct Passes(Mutex<Option<Instant>>);
 
 #[derive(Debug)]
 struct Wait {
@@ -47,7 +60,12 @@ impl Intake {
     /// Ready when the connection may read. After an error, close the connection.
     #[inline]
     pub(crate) fn poll_ready(&mut self, cx: &mut Context<'_>, pressure: Pressure) -> Poll<io::Result<()>> {
-        if pressure == Pressure::None || pressure == Pressure::High && !self.is_heavy {
+        self.poll_ready_with(cx, pressure, &PASSES)
+    }
+
+    #[inline]
+    fn poll_ready_with(&mut self, cx: &mut Context<'_>, pressure: Pressure, passes: &Passes) -> Poll<io::Result<()>> {
+        if pressure == Pressure::None || pressure == Pressure::High && (!self.is_heavy || self.has_pass(passes)) {
             self.wait = None;
             return Poll::Ready(Ok(()));
         }
@@ -57,6 +75,18 @@ impl Intake {
     #[inline]
     pub(crate) fn note_read(&mut self, bytes: usize) {
         self.is_heavy = bytes >= HEAVY_BYTES;
+        self.pass_bytes = self.pass_bytes.saturating_sub(bytes);
+    }
+
+    #[cold]
+    fn has_pass(&mut self, passes: &Passes) -> bool {
+        let now = Instant::now();
+        if self.pass_bytes > 0 && self.pass_until.is_some_and(|until| now < until) {
+            return true;
+        }
+        self.pass_bytes = PASS_BYTES;
+        self.pass_until = passes.take(now);
+        self.pass_until.is_some()
     }
 
     #[cold]
@@ -73,6 +103,18 @@ impl Intake {
             ready!(wait.timer.as_mut().poll(cx));
             wait.timer.as_mut().reset(Instant::now() + CHECK_PERIOD);
         }
+    }
+}
+
+impl Passes {
+    /// Returns the end of a new pass, unless the previous one still lasts.
+    fn take(&self, now: Instant) -> Option<Instant> {
+        let mut due = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if due.is_some_and(|due| now < due) {
+            return None;
+        }
+        *due = Some(now + PASS_PERIOD);
+        *due
     }
 }
 
@@ -96,8 +138,23 @@ mod tests {
         intake.note_read(bytes);
         let begun = Instant::now();
         let now = || if begun.elapsed() < lasts { pressure } else { Pressure::None };
-        let outcome = poll_fn(|cx| intake.poll_ready(cx, now())).await;
+        // Other connections get all passes.
+        let passes = Passes(Mutex::new(Some(begun + 10 * WAIT_MIN)));
+        let outcome = poll_fn(|cx| intake.poll_ready_with(cx, now(), &passes)).await;
         (begun.elapsed(), outcome.is_ok())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn heavy_connection_is_served_slowly_unless_the_pressure_is_critical() {
+        let passes = Passes(Mutex::new(None));
+        let mut intake = Intake::default();
+        let begun = Instant::now();
+        for _ in 0..4 * 100 {
+            intake.note_read(PASS_BYTES / 4);
+            poll_fn(|cx| intake.poll_ready_with(cx, Pressure::High, &passes)).await.unwrap();
+        }
+        assert!((99 * PASS_PERIOD..130 * PASS_PERIOD).contains(&begun.elapsed()), "{:?}", begun.elapsed());
+        assert!(poll_fn(|cx| intake.poll_ready_with(cx, Pressure::Critical, &passes)).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]

@@ -49,6 +49,8 @@ const BURST_GAP: Duration = Duration::from_millis(50);
 /// The control thread then measures so often, and so many times. That outlasts the pause of a follower.
 const WATCH_PERIOD: Duration = Duration::from_millis(1);
 const WATCH_ROUNDS: usize = 3_000;
+/// Each node thread returns its free memory at most so often, beside its own measurements.
+const RELEASE_PERIOD: Duration = Duration::from_millis(250);
 /// The margin covers a request that takes up to this much memory.
 const UNRESERVED_BYTES_MAX: usize = 5 << 20;
 /// The history leaves room for the retry of a rejected request for this long.
@@ -89,6 +91,8 @@ pub(crate) struct Guard {
     latest: Mutex<Latest>,
     /// Changes when the shards must evict.
     lowered: watch::Sender<()>,
+    /// Changes when one thread's release has not made enough room.
+    short: watch::Sender<()>,
     /// Wakes the control thread in a burst near the limit.
     burst: Notify,
 }
@@ -170,6 +174,16 @@ fn renewed_pressure() -> Pressure {
     }
 }
 
+/// Run this on each node thread. Only a thread itself can return the pages that it holds, and it may sleep after a burst.
+pub(crate) async fn keep_releasing() {
+    let Some(guard) = GUARD.get() else { return };
+    let mut short = guard.short.subscribe();
+    while short.changed().await.is_ok() {
+        (guard.release)();
+        tokio::time::sleep(RELEASE_PERIOD).await;
+    }
+}
+
 impl Guard {
     /// Begins to guard this process. Call this on the control thread. Does nothing on a system that does not report its memory.
     pub(crate) fn install(release: fn(), threads: usize, budget: Budget, clients: Arc<ClientMemory>, hub: Arc<Hub>) {
@@ -197,6 +211,7 @@ impl Guard {
             reserved_bytes,
             latest,
             lowered,
+            short: watch::Sender::new(()),
             burst,
         };
         drop(crate::task::spawn(GUARD.get_or_init(new).keep_watching()));
@@ -231,14 +246,24 @@ impl Guard {
         self.lowered.subscribe()
     }
 
-    /// Measures after traffic or other work that allocates, unless another thread is measuring.
+    /// Measures after traffic or other work that allocates.
     pub(crate) fn check(&self) {
-        let Ok(mut latest) = self.latest.try_lock() else { return };
+        let mut latest = match self.latest.try_lock() {
+            Ok(latest) => latest,
+            // The measuring thread can lose its core for long. The others must not fill the margin meanwhile.
+            Err(_) if self.has_unreported_pressure() => self.latest.lock().unwrap_or_else(PoisonError::into_inner),
+            Err(_) => return,
+        };
         let is_burst = std::mem::replace(&mut latest.checked_at, Instant::now()).elapsed() < BURST_GAP;
         let used_bytes = self.measure(&mut latest);
         if is_burst && Marks::of(self.limit_bytes(), self.threads).is_near(used_bytes) {
             self.burst.notify_one();
         }
+    }
+
+    fn has_unreported_pressure(&self) -> bool {
+        let pressure = Marks::of(self.limit_bytes(), self.threads).pressure(anonymous_bytes().unwrap_or(0));
+        pressure as u8 > PRESSURE.load(Relaxed)
     }
 
     /// Does nothing if the latest measurement is younger than `life`, or if another thread is measuring.
@@ -267,6 +292,9 @@ impl Guard {
             own_bytes = anonymous_bytes().unwrap_or(own_bytes);
         }
         let used_bytes = own_bytes + latest.kernel_bytes;
+        if marks.needs_room(used_bytes) {
+            self.short.send_replace(());
+        }
         // Only the system's limit takes history. Below that, `--memory` is the operator's word.
         let before = self.budget.ceiling_bytes();
         let ceiling = Marks::of(self.system.usable_bytes(), self.threads).ceiling_bytes(

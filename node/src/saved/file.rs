@@ -186,6 +186,8 @@ impl SavedFile {
             for _ in 0..records {
                 let Some((head, body)) = reader.read()? else { break };
                 loader.add(head, body, out).map_err(io::Error::other)?;
+                // The history must give way to the rest of the process during a load too.
+                crate::process_memory::note_transfer(body.len());
             }
         }
         loader.finish(out).map_err(io::Error::other)

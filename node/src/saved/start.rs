@@ -15,14 +15,15 @@ use broky_ring::disk::{Size, may_inherit};
 use broky_ring::generation::GenerationId;
 use broky_ring::map::{ClusterMap, VBucket};
 use broky_ring::member::BootId;
-use broky_ring::saved::{Ancestor, Provenance, Trust, lineage_sum};
+use broky_ring::saved::{Ancestor, Provenance, Standing, Trust, lineage_sum};
 use broky_shard::{Loaded, Outbox, Shard, ShardConfig};
 use tokio::task::spawn_blocking;
 
-use super::file::{SavedFile, boots_in};
+use super::file::{Header, SavedFile, boots_in};
 use super::kept::{CUT, KEPT, give_way, keep, restore_command};
 use super::{DRAFT, FILE, free_bytes, sync_names};
 use crate::config::StartError;
+use crate::limits::{MemoryLimit, limit_for_load, limit_for_memory};
 
 /// Has the boot id of the process that has saved the file, and those of the later processes that have not served.
 const STARTS: &str = "saved.starts";
@@ -125,9 +126,12 @@ impl Saved {
         if let Some((shard, _)) = shards.first() {
             self.check_memory(map, trust, shard.config()).map_err(failed)?;
         }
+        let is_too_large = exceeds_limit(&self.file.header);
         let (loaded, shards) = match trust {
-            Trust::Foreign => (Loaded::default(), shards),
-            Trust::Recent | Trust::Used => load(&self.file, map, trust, shards).await.map_err(failed)?,
+            Trust::Recent | Trust::Used if !is_too_large => {
+                load(&self.file, map, trust, shards).await.map_err(failed)?
+            }
+            Trust::Recent | Trust::Used | Trust::Foreign => (Loaded::default(), shards),
         };
         let kept = retire(directory).map_err(failed)?;
         if loaded.complete + loaded.stale > 0 {
@@ -144,6 +148,9 @@ impl Saved {
         let cause = match trust {
             Trust::Foreign if cluster == map.cluster() => "are from another generation, as after a split",
             Trust::Foreign => "are from another cluster",
+            Trust::Recent | Trust::Used if is_too_large => {
+                "exceed the memory limit, and other nodes have their vbuckets"
+            }
             Trust::Recent | Trust::Used if loaded.skipped == 0 => return Ok(shards),
             Trust::Recent => "are outdated: their vbuckets have moved to other nodes",
             Trust::Used => "are outdated: the node has served since it saved them",
@@ -180,6 +187,17 @@ impl Saved {
             trust.admit(vbucket, config.me, vbucket.lineage, vbucket.epoch).is_some()
                 && !holders().any(|other| *other != config.me && map.is_alive(*other) && serves(other))
         };
+        // The cluster relies on a complete copy, so the node cannot start without it.
+        let is_needed = |vbucket: &VBucket| {
+            is_last_copy(vbucket)
+                || trust.admit(vbucket, config.me, vbucket.lineage, vbucket.epoch) == Some(Standing::Complete)
+        };
+        if exceeds_limit(header) && map.vbuckets().any(|(_, vbucket)| is_needed(vbucket)) {
+            return Err(io::Error::other(format!(
+                "it may have the last copies of values and jobs, which do not fit. Give the process a memory limit of {}MiB",
+                limit_for_load(header.retained_bytes).max(limit_for_memory(needed_bytes)).div_ceil(1 << 20)
+            )));
+        }
         if config.memory.limit_bytes() >= needed_bytes || !map.vbuckets().any(|(_, vbucket)| is_last_copy(vbucket)) {
             return Ok(());
         }
@@ -197,6 +215,13 @@ impl Saved {
         }
         Ok(Self { directory: Some(directory.to_owned()), file: Arc::new(file), starts })
     }
+}
+
+/// Whether the system would kill the process during the load. Only a leader removes evictable values, so a load needs room for all.
+fn exceeds_limit(header: &Header) -> bool {
+    // A limit that holds the former `--memory` has held these values before.
+    let lower = MemoryLimit::current().filter(|limit| !limit.has_room_for(header.memory_bytes));
+    lower.is_some_and(|limit| limit.usable_bytes() < limit_for_load(header.retained_bytes))
 }
 
 /// Makes sure that no later start loads the file. Returns its new path.

@@ -247,6 +247,7 @@ impl Thread {
             })
             .build()?;
         runtime.spawn(writes::keep_writing());
+        runtime.spawn(crate::process_memory::keep_releasing());
         runtime.spawn(async move { awake.keep_awake().await });
         let (runs, ended) = oneshot::channel();
         let thread = Self { runtime: runtime.handle().clone(), spin, _runs: runs };

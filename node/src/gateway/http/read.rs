@@ -1,6 +1,8 @@
 //! Reads the body of a request, within the session's bounds for partly received requests.
 
+use std::error::Error;
 use std::future::poll_fn;
+use std::io;
 use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
@@ -110,10 +112,36 @@ pub(super) async fn read_body(
             whole.rest = None;
             return Ok(session.counted(bytes.into()));
         };
-        let frame = frame.map_err(|error| Refusal::new(ErrorCode::Malformed, format!("incomplete body: {error}")))?;
+        let frame = frame.map_err(|error| incomplete(&*error))?;
         if let Some(data) = frame.data_ref() {
             check((bytes.len() + data.len()) as u64)?;
             bytes.extend_from_slice(data);
         }
+    }
+}
+
+/// The refusal for a body that has broken off. When the node has stopped reading for lack of memory, the client must retry.
+fn incomplete(error: &(dyn Error + 'static)) -> Refusal {
+    let causes = std::iter::successors(Some(error), |cause| (*cause).source());
+    let mut failed_reads = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
+    match failed_reads.find(|cause| cause.kind() == io::ErrorKind::OutOfMemory) {
+        Some(cause) => Refusal::new(ErrorCode::Overloaded, cause.to_string()),
+        None => Refusal::new(ErrorCode::Malformed, format!("incomplete body: {error}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("error reading a body")]
+    struct BodyError(#[source] io::Error);
+
+    #[test]
+    fn body_that_the_node_has_stopped_reading_is_not_malformed() {
+        let code = |kind: io::ErrorKind| incomplete(&BodyError(kind.into())).code;
+        assert_eq!(code(io::ErrorKind::OutOfMemory), ErrorCode::Overloaded);
+        assert_eq!(code(io::ErrorKind::UnexpectedEof), ErrorCode::Malformed);
     }
 }
