@@ -152,6 +152,9 @@ def rooms(cluster: Cluster, _: float) -> None:
     for name in ("a", "b"):
         cluster.create_group(name, f"{name}.*", when_full="drop_oldest")
         push(cluster, name, 4_200, memory // 3)
+        cluster.wait_for_group(name, "the jobs are saved", is_stored=True)
+    backlogs = cluster.nodes[0].metric("broky_backlogs_bytes")
+    assert backlogs <= memory / 2, f"the queues take {backlogs / memory:.0%} of the smallest node's memory"
 
 
 def restart(cluster: Cluster, _: float) -> None:

@@ -19,6 +19,8 @@ use crate::rounds::{GroupShare, Rejects, ShareRoom, limit_for, working_bytes};
 
 /// The node's budget learns of the memory of a coordinator's groups in steps of this size.
 const STEP_BYTES: usize = 16 << 10;
+/// A group with more unsaved jobs asks its replicas for their room. A burst could otherwise outgrow them before the first save.
+const UNASKED_BYTES_MAX: usize = 4 << 20;
 /// The memory of the lists and tables that a group needs from its first message on.
 const WORK_BYTES: usize = 4 << 10;
 /// The memory of a running group without positions and messages, and that of its subscription at each shard.
@@ -207,7 +209,8 @@ impl Share {
         let user = self.claim(cx, group);
         let options = group.options();
         let rejects = options.when_full() == WhenFull::Reject;
-        let has_demand = rejects || group.record_bytes() > 0;
+        let unsaved_bytes = group.jobs().unsaved().cost();
+        let has_demand = rejects || group.record_bytes() > 0 || unsaved_bytes > UNASKED_BYTES_MAX;
         let arrived_bytes = std::mem::take(&mut self.arrived_bytes);
         if !has_demand && self.updates.is_none() {
             return;
@@ -222,11 +225,13 @@ impl Share {
         if arrived_bytes > 0 {
             self.rival_until = now.plus(RIVAL_TIME);
         }
+        let node = cx.host.shard().me().member.node;
         let is_due = cx.with_demands(|all, site| {
             if before.is_none() {
                 all.open(&site.name, site.vbucket, site.epoch);
             }
             all.set_share(&site.name, user.map(|user| (user, group.record_bytes())));
+            all.set_unsaved(&site.name, node, unsaved_bytes);
             let limited = || Rejects {
                 patterns: options.patterns().to_vec(),
                 key_partitions: options.key_partitions().to_vec(),

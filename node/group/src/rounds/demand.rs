@@ -43,6 +43,8 @@ struct Demand {
     vbucket: VBucketId,
     rejects: Option<Rejects>,
     backlog_bytes: usize,
+    /// The coordinator's node, and the part of the backlog that only this node holds so far.
+    unsaved: Option<(NodeId, usize)>,
     free_bytes: usize,
     /// Bytes that nodes have admitted, less those that have arrived. Messages can arrive before their node reports them.
     debt_bytes: f64,
@@ -58,7 +60,7 @@ struct Demand {
 }
 
 enum ReplicaRoom {
-    /// The replica's room, and the size of the backlog at that time.
+    /// The replica's room, and the part of the backlog that it has held at that time.
     Common(NodeRoom, usize),
     /// The bytes that the group's share leaves for it.
     InShare(usize),
@@ -144,7 +146,9 @@ impl Demands {
                 let exact = answer.limits_in_shares.get(name.as_str()).copied();
                 Some(ReplicaRoom::InShare(exact.unwrap_or(room.left_for(record_bytes))))
             });
-            demand.rooms.insert(node, in_share.unwrap_or(ReplicaRoom::Common(answer.room, demand.backlog_bytes)));
+            let lacking_bytes = demand.unsaved.filter(|(holder, _)| *holder != node).map_or(0, |(_, bytes)| bytes);
+            let held_bytes = demand.backlog_bytes.saturating_sub(lacking_bytes);
+            demand.rooms.insert(node, in_share.unwrap_or(ReplicaRoom::Common(answer.room, held_bytes)));
             demand.rooms.retain(|node, _| holds_copy(demand.vbucket, *node));
         }
     }
@@ -156,6 +160,7 @@ impl Demands {
             vbucket,
             rejects: None,
             backlog_bytes: 0,
+            unsaved: None,
             free_bytes: 0,
             debt_bytes: 0.0,
             faded_at: None,
@@ -188,6 +193,13 @@ impl Demands {
     pub(crate) fn set_share(&mut self, name: &GroupName, share: Option<(UserId, usize)>) {
         if let Some(demand) = self.open.get_mut(name) {
             demand.share = share;
+        }
+    }
+
+    /// Sets the size of the jobs that only the coordinator's node holds. They will need room at each other replica too.
+    pub(crate) fn set_unsaved(&mut self, name: &GroupName, coordinator: NodeId, bytes: usize) {
+        if let Some(demand) = self.open.get_mut(name) {
+            demand.unsaved = Some((coordinator, bytes));
         }
     }
 
@@ -257,6 +269,21 @@ mod tests {
     fn empty_backlog_keeps_working_room_at_a_full_node() {
         assert_eq!(limit_for(&room(150, 4), 0, true), WORKING_BYTES);
         assert_eq!(limit_for(&room(150, 4), 0, false), BACKLOG_BYTES_MIN);
+    }
+
+    #[test]
+    fn unsaved_jobs_count_once_at_each_replica() {
+        let mut demands = Demands::default();
+        let name = GroupName::new("g").unwrap();
+        demands.open(&name, VBucketId(0), Epoch(1));
+        demands.set_unsaved(&name, NodeId(1), 30 * MIB);
+        demands.update(&name, 40 * MIB, 0, 0);
+        // The coordinator's node has only this backlog. The follower has its saved 10 MiB, and 50 MiB of other groups.
+        for (node, used_mib, expected_mib) in [(1, 40, 100), (2, 60, 50)] {
+            let answer = Leases::<()>::default().handle_round(Timestamp(1), Round::default(), room(used_mib, 4));
+            demands.handle_answer(NodeId(node), &answer, |_, _| true);
+            assert_eq!(demands.limit_bytes(&name, false), Some(expected_mib * MIB));
+        }
     }
 
     #[test]
