@@ -11,6 +11,12 @@ use broky_net::log_limit::LogLimit;
 use broky_proto::error::Refusal;
 use broky_proto::v1::ErrorCode;
 
+use crate::process_memory::{Pressure, pressure};
+
+/// While the process is short of memory, new connections may fill only this much. A crowd of waiting connections could otherwise
+/// keep the pressure up by itself, and no client would be served.
+const PRESSED_BYTES_MAX: usize = 4 << 20;
+
 /// The purpose of a charge. It decides how far the charge may fill the limit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Purpose {
@@ -44,6 +50,12 @@ impl ClientMemory {
     }
 
     pub(crate) fn charge(self: &Arc<Self>, purpose: Purpose, bytes: usize) -> Result<Charge, Refusal> {
+        if matches!(purpose, Purpose::Connection)
+            && self.used_bytes() > PRESSED_BYTES_MAX
+            && pressure() != Pressure::None
+        {
+            return Err(Refusal::new(ErrorCode::Overloaded, "this node has no memory for another connection now"));
+        }
         let eighths = match purpose {
             Purpose::Connection => 6,
             Purpose::Reader => 7,

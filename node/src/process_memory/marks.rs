@@ -5,7 +5,7 @@
 
 use super::Pressure;
 
-/// The margin is a sixteenth of the limit, but at least this much with one node thread, and at most a quarter of the limit.
+/// The margin is a twelfth of the limit, but at least this much with one node thread, and at most a quarter of the limit.
 const MARGIN_BYTES_MIN: usize = 56 << 20;
 /// Each further thread can be decoding a request when clients begin to wait. Up to eight threads count.
 const THREAD_BYTES: usize = 8 << 20;
@@ -26,7 +26,7 @@ pub(super) struct Marks {
 impl Marks {
     pub(super) fn of(limit_bytes: usize, threads: usize) -> Self {
         let least_bytes = MARGIN_BYTES_MIN + THREAD_BYTES * (threads.clamp(1, THREADS_MAX) - 1);
-        Self { limit_bytes, margin_bytes: (limit_bytes / 16).max(least_bytes).min(limit_bytes / 4) }
+        Self { limit_bytes, margin_bytes: (limit_bytes / 12).max(least_bytes).min(limit_bytes / 4) }
     }
 
     /// The mark that lies so many eighths of the margin below the limit.
@@ -111,12 +111,12 @@ mod tests {
     #[test]
     fn more_threads_get_a_wider_margin() {
         let margin = |(limit, threads)| Marks::of(limit * MIB, threads).margin_bytes / MIB;
-        assert_eq!([(256, 1), (256, 4), (256, 64), (512, 64), (2_048, 64)].map(margin), [56, 64, 64, 112, 128]);
+        assert_eq!([(256, 1), (256, 4), (256, 64), (512, 64), (2_048, 64)].map(margin), [56, 64, 64, 112, 170]);
     }
 
     #[test]
     fn measurements_come_sooner_near_the_limit() {
-        let marks = Marks::of(2_048 * MIB, 1);
-        assert_eq!([0, 1_920, 2_000].map(|mib| marks.traffic_bytes(mib * MIB)), [16 * MIB, 2 * MIB, 128 << 10]);
+        let marks = Marks::of(1_536 * MIB, 1);
+        assert_eq!([0, 1_408, 1_500].map(|mib| marks.traffic_bytes(mib * MIB)), [16 * MIB, 2 * MIB, 128 << 10]);
     }
 }
