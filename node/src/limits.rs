@@ -97,10 +97,10 @@ impl MemoryLimit {
         usize::try_from(half.max(least)).unwrap_or(usize::MAX)
     }
 
-    /// The most values and groups that fit: nine sixteenths of the limit, less 36 MiB. The allocator wastes a third as much, and
+    /// The most values and groups that fit: nine sixteenths of the limit, less 20 MiB. The allocator wastes a third as much, and
     /// the history and the process' margin need the rest.
     pub(crate) fn most_for_kept(&self) -> usize {
-        (self.usable_bytes() / 16 * 9).saturating_sub(36 << 20).max(self.usable_bytes() / 4)
+        (self.usable_bytes() / 16 * 9).saturating_sub(20 << 20).max(self.usable_bytes() / 4)
     }
 
     pub(crate) fn usable_bytes(&self) -> usize {

@@ -162,6 +162,11 @@ def restart(cluster: Cluster, _: float) -> None:
     cluster.start(300)
 
 
+def crash(cluster: Cluster, _: float) -> None:
+    """The smallest node must copy all data again."""
+    cluster.replace(cluster.nodes[0], kill=True)
+
+
 def add_data(cluster: Cluster) -> None:
     cluster.push("".join(f"value.{number}:v\n" for number in range(VALUES)).encode(), "--keyed=:", "--retain")
     cluster.create_group("mail", "mail")
@@ -216,6 +221,7 @@ LOADS: dict[str, Callable[[Cluster, float], None]] = {
     "rooms": rooms,
     "full-burst": burst,
     "restart": restart,
+    "crash": crash,
 }
 
 

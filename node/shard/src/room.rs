@@ -84,12 +84,12 @@ impl Room {
         }
     }
 
-    /// The memory that backlogs and MQTT sessions may fill: two thirds of the limit of groups. It is less beside copied values
-    /// that exceed their own limit, but groups keep enough to work.
+    /// The memory that backlogs and MQTT sessions may fill: two thirds of the room that values leave to groups, and always enough
+    /// to work. Small backlogs grow into the last third, and a restarted follower must be able to copy those too.
     #[must_use]
     pub fn backlog_share_bytes(&self) -> usize {
-        let share_bytes = self.groups.max_bytes * 2 / 3;
-        (self.groups.used_bytes + self.kept.free_bytes()).clamp(share_bytes / 8, share_bytes)
+        let Fill { used_bytes, max_bytes } = self.groups;
+        (used_bytes + self.kept.free_bytes()).clamp(max_bytes / 8, max_bytes) * 2 / 3
     }
 }
 
@@ -104,5 +104,20 @@ impl Report {
             }
         };
         Room { values: part(|it| it.values), groups: part(|it| it.groups), kept: part(|it| it.kept) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn margin_of_small_backlogs_fits_beside_the_values() {
+        let share_bytes = |value_bytes| {
+            let values = Fill { used_bytes: value_bytes, max_bytes: 120 };
+            let groups = Fill { used_bytes: 50, max_bytes: 240 };
+            Room { values, groups, kept: Fill { used_bytes: value_bytes + 50, max_bytes: 300 } }.backlog_share_bytes()
+        };
+        assert_eq!([0, 60, 120].map(share_bytes), [160, 160, 120]);
     }
 }

@@ -43,8 +43,10 @@ impl Follower<'_> {
         if needed_bytes == 0 || self.is_in_isr(vbucket) {
             return true;
         }
-        let free_bytes = Room::of(self.config, self.retained, self.group_heap_bytes).kept.free_bytes();
-        if needed_bytes > free_bytes.saturating_sub(promised_bytes) {
+        let kept = Room::of(self.config, self.retained, self.group_heap_bytes).kept;
+        // Leaders that admit at the same moment exceed the room a little. A follower of their size must still take all copies.
+        let allowed_bytes = kept.max_bytes + self.config.memory.limit_bytes() / 32;
+        if needed_bytes > allowed_bytes.saturating_sub(kept.used_bytes + promised_bytes) {
             self.stats.declined_copies += 1;
             return false;
         }

@@ -97,3 +97,12 @@ fn small_node_joins_the_isrs_that_fit_and_the_others_after_a_removal() {
     assert_eq!(copy(&mut pair), 4);
     assert_eq!(pair.other.delivery().retained().bytes(), pair.leader.delivery().retained().bytes());
 }
+
+#[test]
+fn follower_takes_all_copies_when_they_exceed_its_room_a_little() {
+    let mut pair = Pair::new(MEMORY_BYTES);
+    assert_eq!(pair.push(vec![value(0, VALUE_BYTES)]), [Stored]);
+    pair.add_learner();
+    pair.other.set_group_bytes(pair.other.room().kept.max_bytes - VALUE_BYTES / 2, &mut Outbox::default());
+    assert_eq!(copy(&mut pair), 4);
+}
