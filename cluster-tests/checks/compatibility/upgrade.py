@@ -16,7 +16,8 @@ The rest depends on the release:
     from 0.5.0    Enqueued jobs, names, schedules, rates and MQTT's bodies must survive. Programs on the released and on today's
                   packages for TypeScript and Go run through the upgrade. They need go, node and npm.
     only 0.5.0    While an old node lives, a time limit and `fair` are refused. Afterwards they work.
-    from 0.6.0    A time limit and `fair` must survive.
+    from 0.6.0    A time limit and `fair` must survive. The files of a planned stop must load whole, and a set `--memory` must
+                  hold as much history.
 
 Release 0.2.0 has no backlogs, and saves no groups. Its nodes can skip messages when their copies fall out of sync, which a busy
 machine causes. So a subscriber at such a node may miss a few messages, and a group may miss the same ones. New
@@ -40,6 +41,7 @@ from typing import Any, Protocol, TypeVar
 
 from checks.clients.language_load import Background
 from checks.compatibility.upgrade_bodies import Bodies
+from checks.compatibility.upgrade_history import check_history, check_saved_files
 from checks.compatibility.upgrade_jobs import EnqueuedJobs
 from checks.compatibility.upgrade_limits import TimeLimits
 from checks.compatibility.upgrade_packages import Programs, install_packages
@@ -89,6 +91,9 @@ def main() -> None:
         passed = side_by_side(parts)
     if options.release not in WITHOUT_MQTT:
         passed &= side_by_side({f"accident, {old} old": partial(check_accident, options, old) for old in (0, 1)})
+    if options.release not in (*BEFORE_0_5, "0.5.0"):
+        passed &= side_by_side({"saved": partial(check_saved_files, options.old, options.binary),
+                                "history": partial(check_history, options.old, options.binary)})
     sys.exit(0 if passed else 1)
 
 
