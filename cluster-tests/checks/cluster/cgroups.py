@@ -289,7 +289,9 @@ def main() -> None:
         sizes = [int(mib) * MIB for mib in text.split(",")]
         return sizes * 3 if len(sizes) == 1 else sizes
 
-    parts = {f"{text} MiB": partial(survive, options.binary, limits(text), flags, options.loads, options.seconds) for text in options.limits}
+    parts: dict[str, Callable[[], str]] = {
+        f"{text} MiB": partial(survive, options.binary, limits(text), flags, options.loads, options.seconds) for text in options.limits
+    }
     if options.shrink:
         parts["smaller container, alone"] = partial(shrink, options.binary, flags, 1)
         parts["smaller container, beside others"] = partial(shrink, options.binary, flags, 3)
