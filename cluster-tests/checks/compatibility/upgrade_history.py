@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from checks.cluster.memory import push
-from checks.nodes import MIB, Cluster, stop_at_once
+from checks.nodes import MIB, Cluster, post, stop_at_once
 
 MEMORY_BYTES = 64 * MIB
-MESSAGE_BYTES = 16 << 10
+MESSAGE_BYTES = 60_000
 # A full node evicts a whole arena at a time, so its history swings by that much.
 ARENA_BYTES = MEMORY_BYTES // 64
 COUNT = 200
@@ -53,8 +52,10 @@ def kept_messages(binary: str, workers: str) -> int:
     """The longest history of a full node, among several moments."""
     with Cluster(binary, "--workers", workers, "--memory", str(MEMORY_BYTES), "--vbuckets", "64", size=1) as cluster:
         counts = []
-        for total in (MEMORY_BYTES * 3 // 2, MIB, MIB, MIB):
-            push(cluster, "history", MESSAGE_BYTES, total)
+        for total in (MEMORY_BYTES * 3 // 2, MIB // 4, MIB // 4, MIB // 4):
+            # One message at a time, because the sizes of batches depend on timing, and decide how well the arenas fill.
+            for number in range(total // MESSAGE_BYTES):
+                assert post(cluster.clients[0], f"/v1/push/history.{number % 16}", bytes(MESSAGE_BYTES))[0] == 200
             keys = cluster.output("sub", "history.*", "--from", "earliest", "--until-end", "--quiet", "--format", r"%k\n")
             counts.append(keys.count("history."))
         assert MEMORY_BYTES // 2 < max(counts) * MESSAGE_BYTES <= MEMORY_BYTES, counts
