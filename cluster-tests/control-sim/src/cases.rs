@@ -15,7 +15,7 @@ use crate::network::Cut;
 use crate::operator::{install_elsewhere, restore};
 use crate::rules::{Outcome, Rule, require};
 use crate::shape::Shape;
-use crate::world::World;
+use crate::world::{Deployment, World};
 
 /// A scripted accident.
 #[derive(Clone, Copy, Debug)]
@@ -55,6 +55,7 @@ pub const ALL: &[Case] = &[
         script: survivor_outsleeps_the_wait,
     },
     Case { name: "two-halves", shape: || Shape::plain(4), script: each_half_founds_a_cluster },
+    Case { name: "moving-rival", shape: three, script: rival_moves_to_another_machine },
     Case { name: "unnamed-node", shape: || Shape { expect: 3, ..Shape::plain(4) }, script: fourth_node_is_in_no_join },
     Case { name: "two-seeds", shape: three, script: both_seeds_restart },
     Case { name: "late-name", shape: three, script: all_restart_while_a_name_is_missing },
@@ -217,6 +218,23 @@ fn each_half_founds_a_cluster(world: &mut World) -> Outcome {
     world.heal();
     // In quiet mode, a node looks for rivals once a minute.
     world.until(seconds(65), |world| world.processes().any(|process| !process.status().split.is_empty()))?;
+    await_split(world)
+}
+
+/// The second cluster replaces its only process at an address that the first one knows.
+fn rival_moves_to_another_machine(world: &mut World) -> Outcome {
+    world.seats[0].config.join.clear();
+    world.seats[0].config.expect = None;
+    lose(world, &[0])?;
+    await_split(world)?;
+    let hub = vec![world.seats[0].config.addresses.peer.clone()];
+    let other = install_elsewhere(world, "g0");
+    world.seats[other].config.join = hub;
+    world.start(other)?;
+    world.pass(seconds(5))?;
+    world.kill(0);
+    world.update_joins(Deployment::Production);
+    world.pass(seconds(10))?;
     await_split(world)
 }
 
@@ -397,6 +415,7 @@ mod tests {
         survivor_that_appears_after_the_wait_is_a_split: "late-survivor",
         silence_at_the_former_addresses_of_pods_hides_no_split: "late-pod",
         clusters_without_a_common_node_are_a_split: "two-halves",
+        report_of_a_split_outlasts_the_process_that_revealed_it: "moving-rival",
         node_outside_join_does_not_stand_in_for_a_silent_one: "unnamed-node",
         seeds_return_when_join_spells_their_addresses_differently: "two-seeds",
         name_that_dns_does_not_know_yet_delays_no_founding: "late-name",

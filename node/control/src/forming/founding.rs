@@ -263,7 +263,7 @@ impl Forming {
             }
         };
         if request.previous.is_empty() {
-            *lock(&self.absentees) = self.config.join.iter().cloned().collect();
+            lock(&self.rivals).absentees = self.config.join.iter().cloned().collect();
         }
         self.groups.promise(group);
         tokio::spawn(self.clone().keep_promise(id));

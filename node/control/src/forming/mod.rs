@@ -13,18 +13,19 @@ pub(crate) mod join;
 mod meet;
 mod rejoin;
 pub(crate) mod resolve;
+mod rivals;
 mod seek;
 pub(crate) mod split;
 pub(crate) mod succession;
 mod waiting;
 pub(crate) mod watch;
 
-use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use broky_ring::state::UsedNumbers;
 
+use self::rivals::Rivals;
 use self::seek::Search;
 use self::split::Split;
 use self::succession::Succession;
@@ -47,8 +48,7 @@ pub(crate) struct Forming {
     search: Search,
     succession: Succession,
     split: Split,
-    /// If this process took part in the first founding: the addresses of `--join` that have not been in the cluster since.
-    absentees: Mutex<BTreeSet<String>>,
+    rivals: Mutex<Rivals>,
     /// The highest numbers of the sides that an operator has given up in favour of this one.
     abandoned: Mutex<UsedNumbers>,
     /// The raft id of this process's next raft instance, once it has named one to a raft leader.
@@ -71,7 +71,7 @@ impl Forming {
             search: Search::default(),
             succession: Succession::new(node.watch_map()),
             split: Split::default(),
-            absentees: Mutex::default(),
+            rivals: Mutex::default(),
             abandoned: Mutex::default(),
             unused_raft_id: Mutex::default(),
             is_returning: AtomicBool::new(groups.joined().is_some()),

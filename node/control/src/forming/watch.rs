@@ -72,17 +72,18 @@ impl Forming {
         let is_leaderless = leaderless.is_some();
         let generation = self.node.generation();
         for (_, node) in self.node.map().nodes() {
-            lock(&self.absentees).remove(&node.addresses.peer);
+            lock(&self.rivals).absentees.remove(&node.addresses.peer);
         }
         let mut meeting = self.meet_around(is_leaderless);
         let mut usable = Vec::new();
         let mut rivals = Vec::new();
         while let Some(Ok(met)) = meeting.join_next().await {
             let Some(met) = met.filter(|met| *met.process.boot != self.node.boot.0) else { continue };
+            lock(&self.rivals).note_answer(&met);
             let own = self.own_description();
             // `--join` can spell an address differently than the map.
             if met.answer.cluster == own.answer.cluster {
-                lock(&self.absentees).remove(&met.address);
+                lock(&self.rivals).absentees.remove(&met.address);
             }
             let relation = own.standpoint().zip(met.standpoint());
             match relation.map(|((ours, own), (theirs, other))| (ours == theirs).then(|| own.relation_to(&other))) {
@@ -96,10 +97,11 @@ impl Forming {
                     }
                     rivals.push(met);
                 }
-                Some(None) if self.is_twin(&met) => rivals.push(met),
+                Some(None) if self.judge_twin(&met) => rivals.push(met),
                 Some(Some(Relation::Followed) | None) => {}
             }
         }
+        rivals.iter().for_each(|met| lock(&self.rivals).note_rival(met));
         if self.node.generation() != generation {
             return;
         }
@@ -114,13 +116,14 @@ impl Forming {
         let is_living = |address: &String| {
             map.nodes().any(|(_, node)| node.addresses.peer == *address && node.liveness == Liveness::Alive)
         };
-        let addresses: BTreeSet<String> = match is_leaderless {
+        let mut addresses: BTreeSet<String> = match is_leaderless {
             true => self.places().into_iter().chain(self.nodes().into_iter().map(|node| node.address)).collect(),
             false => {
                 let nodes = map.nodes().chain(map.departed()).map(|(_, node)| node.addresses.peer.clone());
                 nodes.chain(self.config.join.iter().cloned()).filter(|address| !is_living(address)).collect()
             }
         };
+        addresses.extend(lock(&self.rivals).addresses());
         let meet = |address: String| {
             let forming = self.clone();
             async move {
@@ -160,14 +163,8 @@ impl Forming {
         nodes
     }
 
-    /// Whether a process of another cluster was meant to be a node of this one. It then has the name and the address of a node,
-    /// or the founding went ahead without it.
-    fn is_twin(&self, met: &Met) -> bool {
-        let map = self.node.map();
-        let known = map.known_as(&met.process.name);
-        let is_namesake =
-            met.is_at_published_address() && known.is_some_and(|(_, it)| it.addresses.peer == met.address);
-        self.config.matches_name(&met.process) && (is_namesake || lock(&self.absentees).contains(&met.address))
+    fn judge_twin(&self, met: &Met) -> bool {
+        self.config.matches_name(&met.process) && lock(&self.rivals).judge_twin(&self.node.map(), met)
     }
 
     /// Whether `met` is still in an earlier generation, which its node has left.
