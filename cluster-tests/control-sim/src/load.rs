@@ -70,6 +70,10 @@ impl World {
     }
 
     fn lead(&mut self, at: usize, map: &ClusterMap, id: VBucketId, vbucket: &VBucket) -> Outcome {
+        if self.is_given_up(map, id) {
+            self.reach("namesakes have replaced a whole ISR that still runs");
+            return Ok(());
+        }
         let followers = self.followers(at, map, id, vbucket);
         let base = map.first_offset(vbucket.lineage);
         let mut log = self.copies(at).logs.get(&id).cloned().unwrap_or_default();

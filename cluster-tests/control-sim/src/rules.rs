@@ -228,6 +228,24 @@ impl World {
         writes.iter().filter(|write| !logs().any(|log| log.writes.contains(write))).count()
     }
 
+    /// Whether an operator has replaced each member of the vbucket's ISR in `map`, within that generation.
+    ///
+    /// The design assumes that these processes have ended. No follower is left that could fence their leader, so its further
+    /// writes count as a part of the loss that the new lineage reports.
+    pub(crate) fn is_given_up(&self, map: &ClusterMap, id: VBucketId) -> bool {
+        let cluster = map.cluster().0;
+        let vbucket = map.vbucket(id).unwrap();
+        let mut later = self.ledger.maps.range((cluster, map.version())..=(cluster, MapVersion(u64::MAX)));
+        later.any(|(_, later)| {
+            later.ancestry().id() == map.ancestry().id()
+                && later.vbucket(id).unwrap().lineage > vbucket.lineage
+                && vbucket
+                    .isr
+                    .iter()
+                    .all(|it| later.node(it.node).is_some_and(|node| node.incarnation > it.incarnation))
+        })
+    }
+
     /// Judges and records a write at the end of `offsets`, which are those of its lineage. `log` has the earlier writes.
     pub(crate) fn confirm(
         &mut self,
