@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use broky_net::log_limit::LogLimit;
 use broky_proto::error::Refusal;
 use broky_proto::v1::ErrorCode;
+use tokio::time::Instant;
 
-use crate::process_memory::{Pressure, pressure};
+use crate::process_memory::{Passes, Pressure, pressure};
 
 /// While the process is short of memory, new connections may fill only this much. A crowd of waiting connections could otherwise
 /// keep the pressure up by itself, and no client would be served.
@@ -35,6 +36,7 @@ pub(crate) struct ClientMemory {
     used_bytes: AtomicUsize,
     refused: AtomicU64,
     complaints: LogLimit,
+    passes: Passes,
 }
 
 /// Bytes that count towards the limit until this value is dropped.
@@ -50,10 +52,7 @@ impl ClientMemory {
     }
 
     pub(crate) fn charge(self: &Arc<Self>, purpose: Purpose, bytes: usize) -> Result<Charge, Refusal> {
-        if matches!(purpose, Purpose::Connection)
-            && self.used_bytes() > PRESSED_BYTES_MAX
-            && pressure() != Pressure::None
-        {
+        if matches!(purpose, Purpose::Connection) && !self.admits_connection(pressure()) {
             return Err(Refusal::new(ErrorCode::Overloaded, "this node has no memory for another connection now"));
         }
         let eighths = match purpose {
@@ -74,6 +73,13 @@ impl ClientMemory {
             ErrorCode::Overloaded,
             "the clients of this node fill its --connection-memory: use another node",
         ))
+    }
+
+    /// Values and queues alone can keep the pressure high. So a few connections still pass, and can drain them.
+    fn admits_connection(&self, pressure: Pressure) -> bool {
+        pressure == Pressure::None
+            || self.used_bytes() <= PRESSED_BYTES_MAX
+            || pressure == Pressure::High && self.passes.take(Instant::now()).is_some()
     }
 
     /// Charges memory that the node cannot refuse any more, also beyond the limit.
@@ -109,6 +115,17 @@ impl Drop for Charge {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn lasting_pressure_admits_one_connection_at_a_time() {
+        let memory = ClientMemory::new(usize::MAX);
+        let _crowd = memory.force(PRESSED_BYTES_MAX + 1);
+        for _ in 0..2 {
+            let pressures = [Pressure::Critical, Pressure::High, Pressure::High, Pressure::None];
+            assert_eq!(pressures.map(|pressure| memory.admits_connection(pressure)), [false, true, false, true]);
+            tokio::time::advance(std::time::Duration::from_secs(1)).await;
+        }
+    }
 
     #[test]
     fn connections_leave_room_for_readers_and_readers_for_calls() {

@@ -47,7 +47,8 @@ pub(crate) struct Intake {
 }
 
 /// When the next pass is due. `None` before the first one.
-struct Passes(Mutex<Option<Instant>>);
+#[derive(Default, Debug)]
+pub(crate) struct Passes(Mutex<Option<Instant>>);
 
 #[derive(Debug)]
 struct Wait {
@@ -108,7 +109,7 @@ impl Intake {
 
 impl Passes {
     /// Returns the end of a new pass, unless the previous one still lasts.
-    fn take(&self, now: Instant) -> Option<Instant> {
+    pub(crate) fn take(&self, now: Instant) -> Option<Instant> {
         let mut due = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if due.is_some_and(|due| now < due) {
             return None;

@@ -28,7 +28,7 @@ use broky_proto::v1::ErrorCode;
 use broky_shard::Budget;
 use tokio::sync::{Notify, watch};
 
-pub(crate) use self::intake::Intake;
+pub(crate) use self::intake::{Intake, Passes};
 use self::marks::{Marks, unused_floor_bytes};
 use crate::backlogs::Hub;
 use crate::client_memory::ClientMemory;
