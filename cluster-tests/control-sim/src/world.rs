@@ -189,6 +189,10 @@ impl World {
     pub(crate) fn form(&mut self) -> Outcome {
         self.production().into_iter().try_for_each(|at| self.start(at))?;
         match self.until(Duration::from_secs(20), Self::is_whole)? {
+            // The failure of a node would otherwise keep newer features from a cluster that was ready.
+            true if self.processes().any(|process| process.map().level() < Level::CURRENT) => {
+                Err(Violation::new(Rule::KeepsLevel, "a new cluster is ready without its feature level"))
+            }
             true => Ok(()),
             false => Err(Violation::new(Rule::Returns, "the cluster does not form")),
         }

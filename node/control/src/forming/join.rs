@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broky_proto::id::{Incarnation, MapVersion};
+use broky_proto::id::{Incarnation, MapVersion, Member};
 use broky_proto::peer_v1 as pb;
 use broky_proto::planted::Bug;
 use broky_ring::command::Command;
@@ -292,6 +292,8 @@ impl Forming {
             Ok(Admission::Registered(member)) => {
                 group.steward_due.notify_one();
                 self.monitor.evidence().note_heard(member);
+                self.monitor.evidence().heard().note_level(member, Level(process.level));
+                self.raise_first_level(&group).await;
                 let map = group.replicated.with(|machine| machine.state().map().diff(MapVersion(0)));
                 pb::JoinResponse {
                     cluster: group.cluster.0.to_vec().into(),
@@ -315,6 +317,22 @@ impl Forming {
             Ok(Admission::Later(reason)) => because(pb::Joining::Later, reason),
             Err(_) => answer(pb::Joining::Later),
         }
+    }
+
+    /// Gives a new cluster its feature level before its last founder can be ready. A node that fails before the steward's next
+    /// round would otherwise keep the newer features from all clients.
+    async fn raise_first_level(&self, group: &RaftGroup) {
+        let registered = group.replicated.with(|machine| machine.peers().len());
+        if self.node.map().level() > Level(0) || registered != group.members().len() {
+            return;
+        }
+        let common = |map: &ClusterMap| {
+            let (node, own) = map.known_as(&self.config.name)?;
+            let me = Member { node, incarnation: own.incarnation };
+            self.monitor.evidence().heard().common_level(map, me, self.config.level)
+        };
+        // The steward repeats a failed proposal.
+        let _ = group.raise(common).await;
     }
 }
 
