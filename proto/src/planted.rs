@@ -149,6 +149,8 @@ pub enum Bug {
     FollowOwnClock,
     /// A start discards the stale copies of a file that is more than an hour old, even the last ones.
     DiscardOldSave,
+    /// A process keeps its clients while it reaches any other voter.
+    TrustAnyPeer,
 }
 
 /// The bug was not planted, because only builds with debug assertions contain the deliberate bugs.
@@ -158,7 +160,7 @@ pub struct NotInThisBuild;
 
 impl Bug {
     /// The bugs that the simulation of the control plane can plant.
-    pub const OF_CONTROL: [Self; 10] = [
+    pub const OF_CONTROL: [Self; 11] = [
         Self::TrustSurvivors,
         Self::SameNumbers,
         Self::NameProvesEnd,
@@ -169,6 +171,7 @@ impl Bug {
         Self::KeepLowNumbers,
         Self::FollowOwnClock,
         Self::DiscardOldSave,
+        Self::TrustAnyPeer,
     ];
 
     /// Every bug that the simulator of the data plane can plant.
@@ -299,6 +302,7 @@ impl Bug {
             Self::KeepLowNumbers => "keep-low-numbers",
             Self::FollowOwnClock => "follow-own-clock",
             Self::DiscardOldSave => "discard-old-save",
+            Self::TrustAnyPeer => "trust-any-peer",
         }
     }
 

@@ -15,6 +15,7 @@
 //! - [`disk`] decides which saved files give way when a disk lacks room.
 //! - [`majority`] decides how the survivors replace a raft group that has lost its majority.
 //! - [`generation`] decides what a process does when it meets a later or a rival raft group of its cluster.
+//! - [`reach`] decides whether a process is cut off, and must send its clients away.
 //! - [`level`] says which features all nodes know.
 //! - [`gossip`] decides when nodes compare their maps.
 //! - [`clock`] is the clock that the nodes share for times to live.
@@ -36,6 +37,7 @@ pub mod majority;
 pub mod map;
 pub mod member;
 pub mod placement;
+pub mod reach;
 pub mod ring;
 pub mod saved;
 pub mod state;

@@ -7,6 +7,7 @@ use broky_ring::level::Level;
 use rand::Rng as _;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
+use crate::clients::cut_for_long;
 use crate::network::Cut;
 use crate::operator::{install_elsewhere, name_lost_machines, say_gone};
 use crate::rules::{Outcome, Violation};
@@ -40,6 +41,8 @@ pub(crate) enum Accident {
     /// A partition whose firewall resets connections.
     Firewall,
     OneWayCut,
+    /// A partition of a whole cluster outlasts the patience of its clients.
+    LastingCut,
     /// A majority is lost, and another accident hits during the founding.
     DuringFounding,
     /// A node restarts with an earlier copy of its directory.
@@ -68,7 +71,7 @@ pub(crate) enum Accident {
 
 impl Accident {
     /// All but [`Self::LoseMajority`], which each run has. The one with the most variants counts twice.
-    pub(crate) const ALL: [Self; 24] = [
+    pub(crate) const ALL: [Self; 25] = [
         Self::Restart,
         Self::RestartAll,
         Self::PlannedStop,
@@ -81,6 +84,7 @@ impl Accident {
         Self::Partition,
         Self::Firewall,
         Self::OneWayCut,
+        Self::LastingCut,
         Self::DuringFounding,
         Self::OldFolder,
         Self::Namesake,
@@ -153,6 +157,10 @@ fn strike(world: &mut World, accident: Accident) -> Outcome {
         Accident::Firewall => world.cut(few, most, Cut::Reset),
         Accident::OneWayCut if world.rng.random() => world.cut_one_way(few, most, Cut::Drop),
         Accident::OneWayCut => world.cut_one_way(most, few, Cut::Drop),
+        Accident::LastingCut if recover(world)? => {
+            let cut = if world.rng.random() { Cut::Drop } else { Cut::Reset };
+            cut_for_long(world, few, most, cut)?;
+        }
         Accident::DuringFounding => {
             let lost = if world.rng.random_ratio(1, 4) { &seats } else { most };
             lose(world, lost)?;
@@ -192,6 +200,7 @@ fn strike(world: &mut World, accident: Accident) -> Outcome {
             }
         }
         Accident::Replacement
+        | Accident::LastingCut
         | Accident::Growth
         | Accident::UnseenGrowth
         | Accident::Staging

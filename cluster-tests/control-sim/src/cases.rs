@@ -10,6 +10,7 @@ use crate::accidents::{
     change_sides, give_false_word, grow_unseen, install_staging, keep_stalling, lose, lose_machine,
     replace_behind_a_cut, restart, restore_old_folder, stop_all_and_return,
 };
+use crate::clients::{cut_for_long, dismissing};
 use crate::clocks::WallClocks;
 use crate::network::Cut;
 use crate::operator::{install_elsewhere, restore};
@@ -71,6 +72,14 @@ pub const ALL: &[Case] = &[
     Case { name: "founders-die", shape: || Shape::plain(5), script: founders_die },
     Case { name: "sick-leader", shape: three, script: raft_leader_keeps_stalling },
     Case { name: "sick-voter", shape: || Shape::plain(5), script: raft_leader_dies_beside_a_stalling_voter },
+    Case {
+        name: "minority",
+        shape: || Shape::plain(5),
+        script: |world| cut_for_long(world, &[0, 1], &[2, 3, 4], Cut::Drop),
+    },
+    Case { name: "cut-pair", shape: || Shape::plain(2), script: |world| cut_for_long(world, &[0], &[1], Cut::Drop) },
+    Case { name: "one-way", shape: three, script: node_only_receives_and_then_only_sends },
+    Case { name: "leader-unheard", shape: three, script: node_loses_only_the_raft_leader },
     Case { name: "wrong-clock", shape: with_a_wrong_clock, script: all_restart_several_times },
     Case { name: "late-clock", shape: with_a_wrong_clock, script: third_node_starts_after_the_vote },
     Case { name: "last-machine", shape: with_folders, script: only_the_last_machine_returns },
@@ -123,6 +132,27 @@ fn majority_continues_behind_a_firewall_and_dies(world: &mut World) -> Outcome {
     world.cut(&[alone], &others, Cut::Reset);
     world.pass(seconds(7))?;
     lose(world, &others)
+}
+
+fn node_only_receives_and_then_only_sends(world: &mut World) -> Outcome {
+    for (from, to) in [(&[0][..], &[1, 2][..]), (&[1, 2], &[0])] {
+        world.pass(seconds(3))?;
+        world.cut_one_way(from, to, Cut::Drop);
+        world.pass(seconds(5))?;
+        let found = dismissing(world);
+        require(found == [0].into(), Rule::MovesClients, || format!("the seats {found:?} send their clients away"))?;
+        restore(world)?;
+    }
+    Ok(())
+}
+
+fn node_loses_only_the_raft_leader(world: &mut World) -> Outcome {
+    world.pass(seconds(2))?;
+    let name = world.process(0).unwrap().status().raft.leader;
+    let leader = world.seats.iter().position(|seat| Some(&seat.config.name) == name.as_ref()).unwrap();
+    world.cut(&[follower(world)], &[leader], Cut::Drop);
+    let has_dismissed = world.until(seconds(8), |world| !dismissing(world).is_empty())?;
+    require(!has_dismissed, Rule::MovesClients, || format!("the seats {:?} send their clients away", dismissing(world)))
 }
 
 fn raft_leader_keeps_stalling(world: &mut World) -> Outcome {
@@ -427,6 +457,10 @@ mod tests {
         promise_ends_when_its_founding_has_no_majority: "founders-die",
         stalling_raft_leader_steps_aside_and_returns: "sick-leader",
         failover_does_not_wait_for_a_voter_that_is_aside: "sick-voter",
+        only_the_minority_sends_its_clients_away: "minority",
+        both_nodes_of_a_cut_pair_answer_their_clients: "cut-pair",
+        cut_in_one_direction_sends_clients_away: "one-way",
+        loss_of_only_the_raft_leader_sends_no_client_away: "leader-unheard",
         one_wrong_clock_does_not_measure_a_stop: "wrong-clock",
         late_vote_ends_no_lease: "late-clock",
         last_machine_loads_its_file_after_hours: "last-machine",

@@ -13,6 +13,7 @@
 
 mod accidents;
 pub mod cases;
+mod clients;
 mod clocks;
 mod forks;
 mod journal;

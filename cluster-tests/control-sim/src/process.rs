@@ -171,6 +171,10 @@ impl Process {
         self.control.map().borrow().clone()
     }
 
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.control.cut_off().borrow().is_some()
+    }
+
     pub(crate) fn end(&self) -> Option<End> {
         self.control.ended().borrow().clone()
     }

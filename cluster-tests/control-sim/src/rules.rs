@@ -36,6 +36,8 @@ pub enum Rule {
     KeepsTime,
     /// The feature level only rises, and each registered process has it.
     KeepsLevel,
+    /// A node sends its clients away soon after a cut has left it unable to serve. No other node does.
+    MovesClients,
     /// The cluster comes back when the operator follows the status.
     Returns,
 }

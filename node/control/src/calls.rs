@@ -7,6 +7,7 @@ use broky_ring::clock::Stop;
 use broky_ring::command::{Command, Outcome};
 use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
+use broky_ring::reach::Reach;
 use tokio::sync::watch;
 
 use crate::disk::DiskStatus;
@@ -26,6 +27,11 @@ use crate::sync::lock;
 use crate::timing;
 
 impl Control {
+    /// The reach of this process while it is [cut off](broky_ring::reach), and otherwise `None`.
+    pub fn cut_off(&self) -> watch::Receiver<Option<Arc<Reach>>> {
+        self.0.monitor.watch_cut_off()
+    }
+
     /// Waits until this process is registered in a cluster, and has applied the registration to its local state.
     /// Returns `Err` when the process can never be registered.
     ///

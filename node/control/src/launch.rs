@@ -13,7 +13,7 @@ use crate::forming::{self, Forming};
 use crate::gossip::{self, Gossip};
 use crate::host::{BoxFuture, Listener, random};
 use crate::liveness::evidence::Evidence;
-use crate::liveness::{Monitor, detector, elections, heartbeat, pulse, stalls};
+use crate::liveness::{Monitor, detector, elections, heartbeat, pulse, reach, stalls};
 use crate::local_node::{End, LocalNode, Mark};
 use crate::parts::{Control, Parts};
 use crate::peer::{DataConnection, Peers, accept_peers, links};
@@ -91,6 +91,7 @@ impl Control {
             tokio::spawn(forming::join::keep_registered(forming.clone()));
             tokio::spawn(forming::watch::keep_watching(forming.clone()));
             tokio::spawn(heartbeat::keep_beating(monitor.clone()));
+            tokio::spawn(reach::keep_judging(monitor.clone()));
             stalls::start(monitor)?;
             tokio::spawn(gossip::keep_gossiping(gossip.clone(), newer_peers));
             tokio::spawn(gossip::clock::keep_comparing(gossip.clone()));

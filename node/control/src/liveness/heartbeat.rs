@@ -25,6 +25,7 @@ use crate::liveness::Monitor;
 use crate::peer::links::CallError;
 use crate::raft::group::RaftGroup;
 use crate::raft::types::{Peer, RaftId};
+use crate::sync::lock;
 use crate::timing;
 
 /// How many elections a voter begins at most to replace one lost raft leader. After that, raft begins new elections by
@@ -117,7 +118,9 @@ pub(crate) async fn beat(
         heard: monitor.peers.dialler().data_links.heard_within(timing::HEARTBEAT).map(pb_member).collect(),
     };
     let call = |mut client: crate::peer::Client| async move { client.heartbeat(request).await };
+    lock(&monitor.unanswered).get_or_insert_with(Instant::now);
     let response = monitor.peers.ask(&leader.address, timing::HEARTBEAT, call).await?;
+    *lock(&monitor.unanswered) = None;
     if response.standing() == pb::Standing::NotLeader
         && let Some((member, address)) = monitor.node.node_called(&leader.name)
         && let Err(error) = monitor.peers.probe(member, &address).await

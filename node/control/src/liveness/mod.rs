@@ -6,11 +6,15 @@ pub(crate) mod evidence;
 pub(crate) mod heard;
 pub(crate) mod heartbeat;
 pub(crate) mod pulse;
+pub(crate) mod reach;
 pub(crate) mod stalls;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use broky_proto::id::Member;
+use broky_ring::reach::Reach;
+use tokio::sync::watch;
+use tokio::time::Instant;
 
 use self::evidence::Evidence;
 use self::stalls::Stalls;
@@ -30,6 +34,10 @@ pub(crate) struct Monitor {
     gossip: Arc<Gossip>,
     evidence: Evidence,
     stalls: Arc<Stalls>,
+    /// The reach of this process, while it is cut off.
+    cut_off: watch::Sender<Option<Arc<Reach>>>,
+    /// Since when the heartbeats of this process have had no answer.
+    unanswered: Mutex<Option<Instant>>,
 }
 
 impl Monitor {
@@ -41,7 +49,21 @@ impl Monitor {
         gossip: Arc<Gossip>,
         evidence: Evidence,
     ) -> Self {
-        Self { config, node, peers, groups, gossip, evidence, stalls: Arc::new(Stalls::new()) }
+        Self {
+            config,
+            node,
+            peers,
+            groups,
+            gossip,
+            evidence,
+            stalls: Arc::new(Stalls::new()),
+            cut_off: watch::Sender::default(),
+            unanswered: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn watch_cut_off(&self) -> watch::Receiver<Option<Arc<Reach>>> {
+        self.cut_off.subscribe()
     }
 
     pub(crate) fn stalls(&self) -> &Stalls {

@@ -214,12 +214,17 @@ impl Peers {
     ///
     /// Two followers rarely talk, so this process may not know the peer's delay. The delays of the other peers count too.
     pub(crate) async fn is_present(self: &Arc<Self>, member: Member, address: &str) -> bool {
+        self.check_presence(member, address).await.is_ok()
+    }
+
+    /// Like [`Self::is_present`], with the reason of an absence.
+    pub(crate) async fn check_presence(self: &Arc<Self>, member: Member, address: &str) -> Result<(), DialError> {
         let usual = self.patience().limit_without(Some(address), timing::SILENCE);
         let dialled = self.dialler.dial(address, &self.hello(Some(member)), usual).await;
         if matches!(dialled, Err(DialError::Silent(_))) {
             self.measure(address);
         }
-        dialled.is_ok()
+        dialled.map(drop)
     }
 }
 

@@ -241,9 +241,14 @@ impl RaftGroup {
     /// The id of the raft leader, or `None` if no leader has recently shown that it works. A follower requires a recent
     /// message from a leader with a quorum. The leader itself requires recent answers from a quorum.
     pub(crate) fn living_leader(&self) -> Option<RaftId> {
+        self.leader_within(timing::LEADERLESS)
+    }
+
+    /// Like [`Self::living_leader`], where "recently" means `usual` among quick peers.
+    pub(crate) fn leader_within(&self, usual: Duration) -> Option<RaftId> {
         let metrics = self.metrics();
         let leader = self.leader_id(&metrics)?;
-        let limit = self.patience.limit_for_all(timing::LEADERLESS);
+        let limit = self.patience.limit_for_all(usual);
         let lives = if leader == self.raft_id {
             let is_alone = metrics.membership_config.voter_ids().count() == 1;
             let is_acked = !self.is_stalled()
@@ -275,6 +280,14 @@ impl RaftGroup {
     /// The voters. During a membership change, there are two sets.
     pub(crate) fn voter_sets(&self) -> Vec<BTreeSet<RaftId>> {
         self.raft.metrics().borrow().membership_config.membership().get_joint_config().clone()
+    }
+
+    /// The names of the nodes in [`Self::voter_sets`].
+    pub(crate) fn voter_names(&self) -> Vec<Vec<String>> {
+        let metrics = self.metrics();
+        let membership = metrics.membership_config.membership();
+        let name = |id| membership.get_node(id).map(|peer| peer.name.clone());
+        membership.get_joint_config().iter().map(|set| set.iter().filter_map(name).collect()).collect()
     }
 
     pub(crate) fn members(&self) -> Vec<Peer> {

@@ -46,6 +46,11 @@ impl Quiet {
     /// at most another [`timing::QUIET_CHECK`].
     pub(crate) async fn rest(&self, pause: Duration) {
         timing::rest(pause).await;
+        self.until_over().await;
+    }
+
+    /// Waits for the end of quiet mode, for at most [`timing::QUIET_CHECK`].
+    pub(crate) async fn until_over(&self) {
         if self.is_on() {
             let mut is_on = self.is_on.subscribe();
             tokio::select! {

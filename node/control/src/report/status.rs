@@ -199,6 +199,11 @@ impl Control {
     pub fn not_ready(&self) -> Option<String> {
         let is_seeded = self.0.groups.joined().is_none_or(|group| group.is_seeded());
         let Some(me) = self.0.node.me().filter(|_| is_seeded) else { return Some(self.0.node.waiting.reason()) };
+        if self.cut_off().borrow().is_some() {
+            return Some(
+                "no raft leader is heard, and no majority answers: this node sends its clients away".to_owned(),
+            );
+        }
         let mut ready_at = lock(&self.0.node.ready_at);
         let Some(group) = self.0.groups.joined().filter(|group| group.living_leader().is_some()) else {
             if ready_at
