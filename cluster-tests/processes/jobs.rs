@@ -185,6 +185,27 @@ async fn pause_of_a_node_uses_no_attempt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cut_off_coordinator_uses_no_attempt() {
+    let cluster = Cluster::start(&["a", "b", "c"]);
+    cluster.until_replicated();
+    let survivor = &cluster.nodes[coordinator(&cluster)];
+    let others = || cluster.nodes.iter().filter(|node| node.address != survivor.address);
+    let client = survivor.client().await;
+    let mut member = client.group("g", ["job"]).await.unwrap();
+    push(&client, jobs(0..1)).await;
+    let job = next(&mut member).await;
+    others().for_each(|node| node.process.signal(Signal::STOP));
+    survivor.process.until_said("sends its clients away");
+    // An absent member usually loses its jobs after 3 s.
+    sleep(Duration::from_secs(5)).await;
+    let groups = until("a report", || report(&survivor.admin, "/groups"));
+    assert_eq!(groups["groups"][0]["outstanding_messages"], 1, "{groups}");
+    others().for_each(|node| node.process.signal(Signal::CONT));
+    job.ack();
+    survivor.until_group("backlog_messages", 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deposed_coordinator_pushes_no_dead_letter() {
     let cluster = Cluster::start(&["a", "b", "c"]);
     cluster.until_replicated();

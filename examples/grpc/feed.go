@@ -20,7 +20,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/keepalive"
+	_ "google.golang.org/grpc/health" // for the health check in the service config
 	"google.golang.org/grpc/resolver"
 	"google.golang.org/grpc/resolver/manual"
 	"google.golang.org/grpc/status"
@@ -29,29 +29,49 @@ import (
 //go:embed service_config.json
 var serviceConfig string
 
+var connection *grpc.ClientConn
+
 func main() {
-	broky := connect(strings.Split(os.Getenv("BROKY_SERVER"), ","))
+	connection = connect()
 	if len(os.Args) > 1 && os.Args[1] == "push" {
 		lines := bufio.NewScanner(os.Stdin)
 		for lines.Scan() {
 			request := &pb.PushRequest{Key: "orders.eu", Payload: lines.Bytes(), RetryKey: rand.Text()}
-			_, err := broky.Push(context.Background(), request)
-			check(err)
+			retry(5*time.Second, func(ctx context.Context, broky pb.PubSubClient) error {
+				_, err := broky.Push(ctx, request)
+				if err != nil {
+					log.Print(err)
+				}
+				return err
+			})
 		}
 		check(lines.Err())
 		return
 	}
 	request := &pb.SubscribeRequest{Patterns: []string{"orders.*"}, Start: pb.SubscribeRequest_EARLIEST}
+	retry(10*time.Second, func(ctx context.Context, broky pb.PubSubClient) error { return read(ctx, broky, request) })
+}
+
+// retry gives each attempt a deadline. After a failure it connects again, and so leaves out a frozen node.
+func retry(timeout time.Duration, call func(context.Context, pb.PubSubClient) error) {
 	for {
-		if err := read(broky, request); status.Code(err) != codes.Unavailable {
-			log.Fatal(err)
+		ctx, cancel := context.WithTimeout(context.Background(), timeout)
+		err := call(ctx, pb.NewPubSubClient(connection))
+		cancel()
+		switch status.Code(err) {
+		case codes.Unavailable, codes.DeadlineExceeded, codes.Internal, codes.Canceled:
+			connection.Close()
+			time.Sleep(100 * time.Millisecond)
+			connection = connect()
+		default:
+			check(err)
+			return
 		}
-		time.Sleep(100 * time.Millisecond)
 	}
 }
 
-func read(broky pb.PubSubClient, request *pb.SubscribeRequest) error {
-	batches, err := broky.Subscribe(context.Background(), request)
+func read(ctx context.Context, broky pb.PubSubClient, request *pb.SubscribeRequest) error {
+	batches, err := broky.Subscribe(ctx, request)
 	if err != nil {
 		return err
 	}
@@ -71,18 +91,17 @@ func read(broky pb.PubSubClient, request *pb.SubscribeRequest) error {
 }
 
 // With one DNS name for all nodes, the target "dns:///NAME:7400" replaces this resolver.
-func connect(servers []string) pb.PubSubClient {
+func connect() *grpc.ClientConn {
 	var state resolver.State
-	for _, server := range servers {
+	for _, server := range strings.Split(os.Getenv("BROKY_SERVER"), ",") {
 		state.Addresses = append(state.Addresses, resolver.Address{Addr: server})
 	}
 	nodes := manual.NewBuilderWithScheme("nodes")
 	nodes.InitialState(state)
 	connection, err := grpc.Dial("nodes:///broky", grpc.WithResolvers(nodes), grpc.WithInsecure(),
-		grpc.WithDefaultServiceConfig(serviceConfig),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 2 * time.Second}))
+		grpc.WithDefaultServiceConfig(serviceConfig))
 	check(err)
-	return pb.NewPubSubClient(connection)
+	return connection
 }
 
 func check(err error) {

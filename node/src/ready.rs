@@ -60,6 +60,17 @@ impl Readiness {
         self.control.not_ready().or_else(|| self.inboxes.get().is_none().then(|| "starting".to_owned()))
     }
 
+    /// Whether a client that can choose its node should use this one. A lone survivor is the best choice that is left.
+    pub(crate) fn wants_clients(&self) -> bool {
+        let is_aside = self.control.me().is_some_and(|me| self.control.map().borrow().aside() == Some(me));
+        let has_better_peer = self.control.cut_off().borrow().as_ref().map_or(is_aside, |reach| reach.has_silent_voter);
+        self.inboxes.get().is_some() && !self.is_stopping() && !has_better_peer
+    }
+
+    pub(crate) fn control(&self) -> &Control {
+        &self.control
+    }
+
     /// Whether this node hears a raft leader.
     pub(crate) fn hears_cluster(&self) -> bool {
         self.control.hears_leader()

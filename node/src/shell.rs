@@ -194,6 +194,8 @@ impl Shell {
 
     /// Passes maps and links to the workers, and carries out their requests. Returns when the control plane ends.
     async fn serve(&mut self, admin: &Admin, Channels { map, told, from_workers }: &mut Channels) {
+        let mut cut_off = self.control.cut_off();
+        cut_off.mark_changed();
         loop {
             tokio::select! {
                 changed = map.changed() => {
@@ -205,6 +207,12 @@ impl Shell {
                     for inbox in self.inboxes.get().into_iter().flatten() {
                         // The send fails when the worker has ended. That worker needs no map any more.
                         let _ = inbox.send(ToWorker::Map(newest.clone()));
+                    }
+                }
+                Ok(()) = cut_off.changed() => {
+                    let reach = cut_off.borrow_and_update().clone();
+                    for inbox in self.inboxes.get().into_iter().flatten() {
+                        let _ = inbox.send(ToWorker::CutOff(reach.clone()));
                     }
                 }
                 Some(connection) = self.data_connections.recv() => self.hand_on(connection),

@@ -12,28 +12,31 @@ use broky_proto::pubsub_v1::{PushRequest, SubscribeRequest};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-const KEEP_ALIVE: Duration = Duration::from_secs(2);
+const PUSH_DEADLINE: Duration = Duration::from_secs(5);
+const READ_DEADLINE: Duration = Duration::from_secs(10);
+const PASSING: [Code; 4] = [Code::Unavailable, Code::DeadlineExceeded, Code::Internal, Code::Cancelled];
+
+type Node = (Endpoint, PubSubClient<Channel>);
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let mut nodes = Vec::new();
     for server in std::env::var("BROKY_SERVER")?.split(',') {
-        let endpoint = Endpoint::from_shared(format!("http://{server}"))?.connect_timeout(KEEP_ALIVE);
-        let endpoint = endpoint.http2_keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE);
-        nodes.push(PubSubClient::new(endpoint.keep_alive_while_idle(true).connect_lazy()));
+        let endpoint = Endpoint::from_shared(format!("http://{server}"))?;
+        nodes.push((endpoint.clone(), PubSubClient::new(endpoint.connect_lazy())));
     }
     if std::env::args().nth(1).as_deref() == Some("push") {
         for line in stdin().lines() {
             let retry_key = getrandom::u64()?.to_string();
             let request =
                 PushRequest { key: "orders.eu".into(), payload: line?.into(), retry_key, ..Default::default() };
-            retry(&mut nodes, async |node| node.push(request.clone()).await.map(drop)).await?;
+            retry(&mut nodes, PUSH_DEADLINE, async |node| node.push(request.clone()).await.map(drop)).await?;
         }
         return Ok(());
     }
     let mut request =
         SubscribeRequest { patterns: vec!["orders.*".into()], start: Start::Earliest.into(), ..Default::default() };
-    Ok(retry(&mut nodes, async |node| read(node, &mut request).await).await?)
+    Ok(retry(&mut nodes, READ_DEADLINE, async |node| read(node, &mut request).await).await?)
 }
 
 async fn read(node: &mut PubSubClient<Channel>, request: &mut SubscribeRequest) -> Result<(), Status> {
@@ -50,17 +53,21 @@ async fn read(node: &mut PubSubClient<Channel>, request: &mut SubscribeRequest) 
     Err(Status::unavailable("the stream has ended"))
 }
 
-/// tonic has no retry policy, so this function repeats a call at the next node.
+/// tonic has no retry policy, so this function repeats a call at the next node. A silent connection is replaced.
 async fn retry(
-    nodes: &mut [PubSubClient<Channel>],
+    nodes: &mut [Node],
+    deadline: Duration,
     mut call: impl AsyncFnMut(&mut PubSubClient<Channel>) -> Result<(), Status>,
 ) -> Result<(), Status> {
-    while let Some(node) = nodes.first_mut() {
-        match call(node).await {
+    while let Some((endpoint, node)) = nodes.first_mut() {
+        match tokio::time::timeout(deadline, call(node)).await {
             // tonic gives a broken connection various codes, and a source.
-            Err(status) if status.code() == Code::Unavailable || status.source().is_some() => nodes.rotate_left(1),
-            result => return result,
+            Ok(Err(status)) if PASSING.contains(&status.code()) || status.source().is_some() => {}
+            Ok(result) => return result,
+            Err(_) => {}
         }
+        *node = PubSubClient::new(endpoint.connect_lazy());
+        nodes.rotate_left(1);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     Err(Status::invalid_argument("BROKY_SERVER names no node"))

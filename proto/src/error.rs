@@ -20,6 +20,11 @@ pub const RETRY_KEY_REUSED: &str = "RETRY_KEY_REUSED";
 /// The reason of such a push.
 pub const RETRY_KEY_REUSED_REASON: &str = "another message has used this retry_key; this one is not stored";
 
+/// The cause of a call at a node that reaches no majority of its cluster. The call can succeed at another node.
+pub const CUT_OFF: &str = "CUT_OFF";
+/// The reason of such a call. It must not change either.
+pub const CUT_OFF_REASON: &str = "this node reaches no majority of the cluster: retry at another node";
+
 /// The end of the reason when a call needs a group that does not exist. It must not change either.
 pub const NO_SUCH_GROUP: &str = "no group has this name";
 
@@ -119,6 +124,7 @@ impl ErrorCode {
             CONDITION_FAILED_REASON => CONDITION_FAILED,
             TOKEN_EXPIRED_REASON => TOKEN_EXPIRED,
             RETRY_KEY_REUSED_REASON => RETRY_KEY_REUSED,
+            CUT_OFF_REASON => CUT_OFF,
             _ => self.name(),
         }
     }

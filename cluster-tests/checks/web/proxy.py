@@ -39,7 +39,8 @@ CALLS = ("PushStream", "Subscribe", "Consume")
 def documented_server(listen: str, upstream: str) -> str:
     """The block of the manual, with other addresses."""
     (block,) = code_blocks("docs/deployment.md", "nginx")
-    for old, new in (("listen 7500 ", f"listen {listen} "), ("grpc://127.0.0.1:7400;", f"grpc://{upstream};")):
+    block = block[block.index("server {"):]
+    for old, new in (("listen 7500 ", f"listen {listen} "), ("grpc://nodes;", f"grpc://{upstream};")):
         assert block.count(old) == 1, f"the nginx block of docs/deployment.md lacks {old}"
         block = block.replace(old, new)
     return block

@@ -2,6 +2,7 @@
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, OnceLock};
+use std::task::Context;
 use std::time::Duration;
 
 use atomic_refcell::AtomicRefCell;
@@ -9,6 +10,7 @@ use broky_net::http2::WindowBudget;
 use broky_net::port::Permit;
 use broky_proto::error::Refusal;
 use broky_proto::v1::{ErrorCode, TopologyResponse};
+use futures_util::task::AtomicWaker;
 use http::HeaderMap;
 use slab::Slab;
 use tokio::sync::{Mutex, watch};
@@ -17,12 +19,12 @@ use super::label::{Label, Protocol, PublicId};
 use super::load::{Gauge, Load};
 use super::logins::Logins;
 use super::request_bytes::RequestBytes;
-use super::stop::Stop;
+use super::service::Service;
 use super::{OnDrop, Session, StopWatch, Worker, WorkerConfig};
 use crate::access::{Access, Credential, User};
 use crate::client_memory::{Charge, ClientMemory, Purpose};
 use crate::shortages::Cause;
-use crate::threads::{Task, give_way, spawn};
+use crate::threads::{Flag, Task, give_way, spawn};
 
 /// How often a worker checks whether the node has reloaded the access file.
 const USERS_PERIOD: Duration = Duration::from_secs(1);
@@ -68,6 +70,9 @@ struct State {
     logging_in: Mutex<()>,
     label: AtomicRefCell<Label>,
     gauge: Arc<Gauge>,
+    /// Set when the node has sent a call of this connection away.
+    is_dismissed: Flag,
+    dismissal: AtomicWaker,
 }
 
 /// A connection, as a report sees it.
@@ -84,7 +89,7 @@ pub(super) struct Clients {
     connections: AtomicRefCell<Slab<Arc<State>>>,
     /// The cluster map in the form that clients get.
     pub(crate) topology: watch::Receiver<TopologyResponse>,
-    pub(super) stop: Arc<Stop>,
+    pub(super) service: Arc<Service>,
     /// Counts the bytes of partly received gRPC messages against a limit.
     pub(crate) incomplete: RequestBytes,
     pub(crate) access: Arc<Access>,
@@ -97,7 +102,7 @@ impl Clients {
         Self {
             connections: AtomicRefCell::default(),
             topology: config.topology.clone(),
-            stop: Arc::default(),
+            service: Arc::default(),
             incomplete: config.in_transit.incomplete.clone(),
             access: config.access.clone(),
             memory: config.client_memory.clone(),
@@ -139,6 +144,14 @@ impl Clients {
             if connection.logins.borrow_mut().has_changed(&self.access) {
                 connection.task.get().into_iter().for_each(Task::abort);
             }
+        }
+    }
+
+    /// Lets a connection end after its open calls.
+    pub(super) fn dismiss(&self, connection: ConnectionId) {
+        if let Some(state) = self.connections.borrow().get(connection.0) {
+            state.is_dismissed.set(true);
+            state.dismissal.wake();
         }
     }
 
@@ -207,6 +220,8 @@ impl Worker {
             logging_in: Mutex::default(),
             label: AtomicRefCell::new(Label::new()),
             gauge: Arc::new(Gauge::new(self.clients.load.clone())),
+            is_dismissed: Flag::default(),
+            dismissal: AtomicWaker::new(),
         });
         let id = ConnectionId(self.clients.connections.borrow_mut().insert(state.clone()));
         Connection { worker: self.clone(), id, state, refusal: None }
@@ -354,8 +369,21 @@ impl Connection {
         self.worker.pace_subscription().await;
     }
 
+    /// Whether the node has sent a call of this connection away, so that the client must connect again.
+    pub(crate) fn is_dismissed(&self) -> bool {
+        self.state.is_dismissed.get()
+    }
+
+    /// Whether the connection must end after its open calls. Otherwise a later reason wakes the task.
+    pub(crate) fn must_end(&self, stop: &StopWatch, cx: &Context<'_>) -> bool {
+        if self.worker.clients.service.is_cut_off() {
+            self.state.dismissal.register(cx.waker());
+        }
+        stop.poll(cx).is_ready() || self.is_dismissed()
+    }
+
     /// Lets the gateway notice that the node stops.
     pub(crate) fn stop_watch(&self) -> StopWatch {
-        StopWatch::new(self.worker.clients.stop.clone())
+        StopWatch::new(self.worker.clients.service.clone())
     }
 }

@@ -14,6 +14,7 @@ use broky_proto::id::{Lineage, Offset, ProducerId, VBucketId};
 use broky_proto::v1::{ConsumeResponse, CopiesResponse};
 use broky_records::NodeRoom;
 use broky_ring::map::ClusterMap;
+use broky_ring::reach::Reach;
 use broky_shard::{DepartureReason, Gate, Post, ShardStats};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
@@ -44,6 +45,8 @@ pub(crate) enum ToWorker {
     Marker(mpsc::UnboundedSender<()>),
     /// A newer cluster map.
     Map(Arc<ClusterMap>),
+    /// The reach of this node while it is cut off, and otherwise `None`.
+    CutOff(Option<Arc<Reach>>),
     /// Serve a connection that another node has opened to this worker, for example to replicate blocks or forward
     /// pushes.
     Peer(DataConnection),
@@ -198,6 +201,7 @@ impl Worker {
                 ToWorker::Connection { stream, permit } => self.serve(gateway.clone(), stream, permit),
                 ToWorker::Post(post) => self.take_post(post),
                 ToWorker::Map(map) => self.take_map(map),
+                ToWorker::CutOff(reach) => self.note_cut_off(reach),
                 ToWorker::Marker(marker) => drop(marker),
                 ToWorker::Peer(connection) => self.serve_peer(connection),
                 ToWorker::Member(call) => Groups::of(self).serve(call),
@@ -255,6 +259,7 @@ impl Worker {
                 ToWorker::Post(post) => self.take_post(post),
                 // A push that a former leader has rejected waits for the map with the new leader.
                 ToWorker::Map(map) => self.take_map(map),
+                ToWorker::CutOff(reach) => self.note_cut_off(reach),
                 // A dropped call would end with OK, and its member would not join again.
                 ToWorker::Member(call) => call.responses.end(super::shutting_down()),
                 _ => {}

@@ -98,7 +98,7 @@ pub(crate) async fn run(Start { config, shard, out, gateway, mut inbox }: Start<
         spawn(worker.clone().keep_checking_users()),
     ];
     worker.keep_receiving(&mut inbox, &Arc::new(gateway)).await;
-    worker.clients.stop.stop();
+    worker.clients.service.stop();
     Groups::of(&worker).stop();
     worker.end_subscriptions();
     let ending = async {

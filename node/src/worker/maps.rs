@@ -18,7 +18,7 @@ impl Worker {
         self.peers.set_map(map.clone());
         self.route(|router, out| router.handle_map(self.peers.now(), &map, out));
         self.prune_forwards();
-        self.readers.note_aside(map.aside() == Some(self.shard.read().config().me));
+        self.note_aside(map.aside() == Some(self.shard.read().config().me));
         Groups::of(self).handle_map();
         Mqtt::of(self).handle_map();
         self.link_followers();

@@ -35,9 +35,9 @@ mod request_bytes;
 mod requests;
 mod responders;
 mod search;
+mod service;
 mod session;
 mod slice;
-mod stop;
 mod stream_progress;
 mod subscriptions;
 #[cfg(test)]
@@ -68,8 +68,10 @@ pub(crate) use recovery::{Recovered, Recovery};
 pub(crate) use request_bytes::InTransit;
 pub(crate) use responders::Sought;
 pub(crate) use search::Search;
-pub(crate) use session::{Arrival, CallEnd, Held, Membership, MqttCall, PushCall, PushTurn, Session, SubscribeCall};
-pub(crate) use stop::{StopWatch, shutting_down};
+pub(crate) use service::{StopWatch, shutting_down};
+pub(crate) use session::{
+    Arrival, CallEnd, Held, Leave, Membership, MqttCall, PushCall, PushTurn, Session, SubscribeCall,
+};
 pub(crate) use stream_progress::{StreamProgress, StreamTicket};
 
 use self::peer::forward::Forwards;

@@ -15,7 +15,6 @@ use tokio::sync::Notify;
 
 use super::progress::Backlog;
 use super::{ConnectionId, now_unix_ns};
-use crate::threads::Flag;
 
 /// The client, node or consumer group that reads a subscription.
 #[derive(Default)]
@@ -48,7 +47,6 @@ pub(super) struct Readers {
     table: AtomicRefCell<Vec<Reader>>,
     /// Notified when a subscription opens.
     pub(super) opened: Notify,
-    is_node_aside: Flag,
 }
 
 impl Readers {
@@ -91,16 +89,8 @@ impl Readers {
         self.table.borrow().get(id.index()).is_some_and(|reader| reader.waker.is_some())
     }
 
-    pub(super) fn is_node_aside(&self) -> bool {
-        self.is_node_aside.get()
-    }
-
-    /// Notes whether this node is set aside. After a change, wakes all readers, because some of them then leave.
-    pub(super) fn note_aside(&self, is_aside: bool) {
-        if self.is_node_aside.get() != is_aside {
-            self.is_node_aside.set(is_aside);
-            self.table.borrow_mut().iter_mut().filter_map(|reader| reader.waker.take()).for_each(Waker::wake);
-        }
+    pub(super) fn wake_all(&self) {
+        self.table.borrow_mut().iter_mut().filter_map(|reader| reader.waker.take()).for_each(Waker::wake);
     }
 
     /// Wakes the readers that wait for their next frame.

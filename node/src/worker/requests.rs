@@ -10,8 +10,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use atomic_refcell::{AtomicRef, AtomicRefCell};
-use broky_proto::error::Refusal;
-use broky_proto::id::{Epoch, Offset, UserId, VBucketId};
+use broky_proto::error::{CUT_OFF_REASON, Refusal};
+use broky_proto::id::{Epoch, Offset, ProducerId, UserId, VBucketId};
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_proto::v1::{ErrorCode, PushResponse, Restored};
 use broky_proto::wire::{Push, scan_push};
@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 
 use super::bulk::{Intake, SmallTraffic};
 use super::request_bytes::RequestBytes;
-use super::{Gauge, Held, Worker, WorkerConfig, now_unix_ns};
+use super::{Gauge, Held, ToWorker, Worker, WorkerConfig, now_unix_ns};
 use crate::access::User;
 use crate::latency::Timer;
 use crate::process_memory::Reservation;
@@ -73,6 +73,10 @@ impl Pushes {
     /// The number of requests that wait for their outcome.
     pub(super) fn waiting(&self) -> usize {
         self.requests.borrow().len()
+    }
+
+    pub(super) fn wake_all(&self) {
+        self.requests.borrow_mut().iter_mut().filter_map(|(_, request)| request.waker.take()).for_each(Waker::wake);
     }
 
     pub(super) fn router(&self) -> AtomicRef<'_, Router> {
@@ -154,6 +158,7 @@ impl Worker {
         );
         let forbidden = user.reject_forbidden(&request, &mut push);
         self.clients.access.note_denied(user, forbidden, "push");
+        self.check_reach(&push)?;
         if push.has_retained {
             push.user = user.id;
         }
@@ -233,6 +238,13 @@ impl Worker {
     pub(super) async fn ends(self: &Arc<Self>, vbuckets: &[VBucketId]) -> Result<Vec<(VBucketId, Offset)>, Refusal> {
         let request = broky_proto::read::ends(self.shard.read().config().vbuckets, vbuckets);
         self.read(request).await?.into_ends()
+    }
+
+    pub(super) fn forget_failures(&self, producer: ProducerId) {
+        for inbox in &self.inboxes {
+            // The send fails only when the node stops.
+            let _ = inbox.send(ToWorker::ForgetFailures(producer));
+        }
     }
 
     fn push_scanned(self: &Arc<Self>, request: Bytes, push: Push) -> PushTicket {
@@ -380,6 +392,7 @@ pub(super) enum Proof {
     /// The response has positions, even if the client has not asked for them.
     ByPositions {
         are_wanted: bool,
+        producer: ProducerId,
     },
 }
 
@@ -388,7 +401,7 @@ impl Proof {
         if push.producer.0 == 0 || push.producer_epoch.0 != 0 || push.sequence.is_retry_key() {
             return Self::Unneeded;
         }
-        Self::ByPositions { are_wanted: std::mem::replace(&mut push.want_positions, true) }
+        Self::ByPositions { are_wanted: std::mem::replace(&mut push.want_positions, true), producer: push.producer }
     }
 }
 
@@ -396,6 +409,13 @@ impl PushTicket {
     /// Returns the outcome when it is complete. After that, every call returns `Pending`.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<PushResponse> {
         self.poll_collector(cx).map(Collector::into_response)
+    }
+
+    /// The response of a node that is cut off. The messages can still be stored.
+    pub(super) fn unknown(&self) -> PushResponse {
+        let requests = self.requests.borrow();
+        let Some(request) = requests.get(self.key) else { unreachable!("a pending ticket has its request") };
+        request.collector.unknown(ErrorCode::NotReady, CUT_OFF_REASON)
     }
 
     fn poll_collector(&mut self, cx: &mut Context<'_>) -> Poll<Collector> {

@@ -27,7 +27,7 @@ impl Worker {
         ends: Ends,
         agent: &str,
     ) -> Result<ReaderId, Refusal> {
-        if connection.is_some() && self.clients.stop.is_stopping() {
+        if connection.is_some() && self.clients.service.is_stopping() {
             return Err(shutting_down());
         }
         let name = std::mem::take(&mut open.name);

@@ -36,6 +36,10 @@ pub trait Host {
     fn share_of(&self, _group: &GroupName) -> Option<GroupShare<'_>> {
         None
     }
+    /// Whether the node is cut off from this vbucket's copies, and so refuses the members of its groups.
+    fn is_cut_from(&self, _vbucket: VBucketId) -> bool {
+        false
+    }
     /// The rules of patterns and permissions.
     fn patterns(&self) -> &dyn Patterns;
     /// Whether all living nodes know backlogs.

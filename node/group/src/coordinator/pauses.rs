@@ -6,6 +6,8 @@
 //!
 //! The hard case is a node that keeps stalling. Its deadlines must expire too, but only while it runs. So its time to catch up
 //! is halved until it fits between two stalls.
+//!
+//! A node that is cut off refuses acks. So that time counts as a pause too, and each deadline begins anew after it.
 
 use std::time::Duration;
 
@@ -29,6 +31,8 @@ const GIVE_UP_MAX: Duration = Duration::from_secs(5);
 const CATCH_UP_MIN: Duration = Duration::from_millis(1);
 /// A node whose timers are late this often, without a quiet [`CATCH_UP_MAX`] in between, keeps stalling.
 const LATE_TURNS_MAX: u8 = 8;
+/// Renews each deadline.
+const CUT: Pause = Pause { length: Duration::from_secs(86_400), catch_up: CATCH_UP_MAX };
 
 #[derive(Default)]
 pub(super) struct Pauses {
@@ -39,13 +43,20 @@ pub(super) struct Pauses {
     late_at: Timestamp,
     /// Until this time, a call that ends may be one that the member or its node has given up during a pause.
     catches_up_until: Timestamp,
+    was_cut_off: bool,
 }
 
 impl Pauses {
     /// Postpones the deadlines of a group if its turn is overdue. Call this before anything can fail a message.
     pub(super) fn notice(&mut self, cx: &mut Context<'_>, group: &mut Group, absences: &mut Absences) {
         let now = cx.now();
-        let Some(pause) = self.measure(now) else { return };
+        let mut pause = self.measure(now);
+        let is_cut_off = cx.host.is_cut_from(cx.site.vbucket);
+        if std::mem::replace(&mut self.was_cut_off, is_cut_off) || is_cut_off {
+            self.catches_up_until = now.plus(GIVE_UP_MAX);
+            pause = Some(CUT);
+        }
+        let Some(pause) = pause else { return };
         group.postpone_deadlines(now, pause);
         absences.postpone(now, pause);
         cx.observe(Step::Paused(pause), group);

@@ -8,6 +8,8 @@
 pub(crate) mod answer;
 pub(crate) mod reason;
 
+use std::collections::BTreeSet;
+
 use broky_proto::error::{CONDITION_FAILED, CONDITION_FAILED_REASON};
 use broky_proto::v1::{self, ErrorCode, OutcomeKind};
 use broky_proto::wire::{Push, Rejected};
@@ -145,6 +147,17 @@ impl Collector {
         PartOutcome { messages, exceptions: self.exceptions, positions: self.positions }
     }
 
+    /// A response with the outcomes so far, in which the others are unknown. Only its position shows that a message is committed.
+    #[must_use]
+    pub fn unknown(&self, code: ErrorCode, reason: &'static str) -> v1::PushResponse {
+        let stored = self.positions.iter().flat_map(|position| position.first..position.first + position.count);
+        let known: BTreeSet<u32> = stored.chain(self.exceptions.iter().map(|exception| exception.index)).collect();
+        let unknown = |index| Exception { index, kind: ExceptionKind::Unknown { code, reason: Reason::Fixed(reason) } };
+        let mut exceptions = self.exceptions.clone();
+        exceptions.extend((0..self.messages).filter(|index| !known.contains(index)).map(unknown));
+        Self { exceptions, positions: self.positions.clone(), ..*self }.into_response()
+    }
+
     /// The response: every message's outcome once, in order.
     #[must_use]
     pub fn into_response(mut self) -> v1::PushResponse {
@@ -231,6 +244,18 @@ mod tests {
     fn push(messages: u32) -> Push {
         let rejected = |index| Rejected { index, code: ErrorCode::MessageTooLarge, reason: "large".to_owned() };
         Push { rejected: (0..messages).map(rejected).collect(), ..Push::default() }
+    }
+
+    #[test]
+    fn early_response_keeps_the_known_outcomes() {
+        let positions = vec![v1::Position { first: 1, count: 2, ..v1::Position::default() }];
+        let collector = Collector { messages: 5, missing: 2, positions, ..Collector::new(&push(1)) };
+        let outcomes = collector.unknown(ErrorCode::NotReady, "cut").outcomes;
+        let kinds: Vec<_> = outcomes.iter().map(|it| (it.kind(), it.count, it.retry)).collect();
+        assert_eq!(
+            kinds,
+            [(OutcomeKind::Rejected, 1, false), (OutcomeKind::Committed, 2, false), (OutcomeKind::Unknown, 2, true)]
+        );
     }
 
     fn duplicates(indices: &[u32]) -> PartOutcome {

@@ -297,6 +297,10 @@ impl Merge {
         self.has_begun
     }
 
+    pub(crate) fn may_have_more(&self) -> bool {
+        self.credit == Some(0) || self.pulled.is_some()
+    }
+
     pub(super) fn is_cut(&self) -> bool {
         self.ended.as_ref().is_some_and(|refusal| refusal.code == ErrorCode::MemoryPressure)
     }

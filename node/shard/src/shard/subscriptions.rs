@@ -132,6 +132,12 @@ impl Shard {
         self.readers.get(id).is_none_or(Merge::has_begun)
     }
 
+    /// Whether a pending subscription waits for its client's credit, or for the answer of another shard.
+    #[must_use]
+    pub fn may_have_more(&self, id: ReaderId) -> bool {
+        self.readers.get(id).is_some_and(Merge::may_have_more)
+    }
+
     /// Number of subscriptions whose home is this worker.
     #[must_use]
     pub fn subscriptions(&self) -> usize {

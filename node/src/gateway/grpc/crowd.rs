@@ -4,6 +4,8 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
+use broky_proto::error::Refusal;
+use broky_proto::v1::ErrorCode;
 use tokio::sync::watch;
 
 use crate::threads::{give_way, spawn};
@@ -11,6 +13,7 @@ use crate::worker::Connection;
 
 /// The path of these calls.
 pub(super) const SUBSCRIBE: &str = "/broky.v1.Broker/Subscribe";
+const SUBSCRIPTIONS_MAX: usize = 4 << 10;
 
 /// The `Subscribe` calls of one connection.
 pub(super) struct Crowd {
@@ -22,6 +25,15 @@ pub(super) struct Crowd {
 impl Crowd {
     pub(super) fn new(connection: Arc<Connection>) -> Self {
         Self { connection, end: watch::Sender::new(()) }
+    }
+
+    /// Fails when the connection has no room for another subscription.
+    pub(super) fn check_room(&self) -> Result<(), Refusal> {
+        if self.end.receiver_count() < SUBSCRIPTIONS_MAX {
+            return Ok(());
+        }
+        let reason = format!("a connection holds at most {SUBSCRIPTIONS_MAX} subscriptions: open another channel");
+        Err(Refusal::new(ErrorCode::Overloaded, reason))
     }
 
     /// Starts the task of a call.

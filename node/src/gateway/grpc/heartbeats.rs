@@ -108,7 +108,7 @@ impl Waiting {
 
 impl Heartbeats {
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
-        self.stop.check(cx)?;
+        self.stop.check_local(cx)?;
         loop {
             if let Some(timer) = &mut self.timer {
                 ready!(timer.as_mut().poll(cx));

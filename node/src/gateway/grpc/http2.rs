@@ -1,9 +1,10 @@
 //! The HTTP/2 connection of a client. It carries gRPC calls, and requests of the HTTP API.
 
-use std::future::poll_fn;
+use std::future::{poll_fn, ready};
 use std::sync::Arc;
+use std::time::Duration;
 
-use broky_net::http2::{Broken, Server, Traffic, Window, respond};
+use broky_net::http2::{Broken, KeepAlive, Server, Traffic, Window, respond};
 
 use super::connection::KEEP_ALIVE;
 use super::crowd::{Crowd, SUBSCRIBE};
@@ -11,6 +12,7 @@ use super::deadline::Deadline;
 use super::pubsub;
 use super::service::ClientService;
 use super::small::SmallFrames;
+use super::status::refuse;
 use crate::gateway::sniff::Replayed;
 use crate::threads::spawn;
 use crate::worker::StopWatch;
@@ -26,12 +28,18 @@ const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
 /// The largest HTTP/2 frame. A batch that fits into one frame arrives in one piece, so the node need not join its
 /// parts.
 const FRAME_BYTES_MAX: u32 = 1 << 20;
-const STREAMS_MAX: u32 = 1024;
+/// Stock clients queue further calls in silence. So subscriptions get an error well below this limit ([`Crowd::check_room`]).
+const STREAMS_MAX: u32 = 5 << 10;
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 /// When this many bytes of a stream wait for the socket, the transport does not poll the stream for more.
 const SEND_BUFFER_BYTES: usize = 256 << 10;
-const RESETS_PENDING_MAX: usize = 20;
+/// While the node stalls, the deadlines of all calls of a client can expire.
+const RESETS_PENDING_MAX: usize = STREAMS_MAX as usize;
 const RESETS_OF_OURS_MAX: usize = 256;
+/// With this header, a proxy asks for frequent pings. Its short time-out for reads then ends only the calls of a frozen node.
+const PINGS_HEADER: &str = "broky-pings";
+const FREQUENT_PINGS: KeepAlive = KeepAlive { interval: Duration::from_secs(2), timeout: Duration::from_secs(58) };
+const WATCH: &str = "/grpc.health.v1.Health/Watch";
 
 /// Serves the calls of a connection until the connection ends.
 pub(super) async fn serve(
@@ -43,9 +51,10 @@ pub(super) async fn serve(
     let mut server = Server::begin(settings(), stream, window, KEEP_ALIVE).await?;
     let service = service(server.traffic(), SmallFrames::of_http2());
     let crowd = Crowd::new(service.connection.clone());
+    let mut has_watched = false;
     loop {
         let next = poll_fn(|cx| {
-            if stop.poll(cx).is_ready() {
+            if service.connection.must_end(&stop, cx) {
                 server.shut_down();
             }
             server.poll_call(cx)
@@ -57,10 +66,22 @@ pub(super) async fn serve(
                 return end.map(drop);
             }
         };
+        if request.headers().contains_key(PINGS_HEADER) {
+            server.set_keep_alive(FREQUENT_PINGS);
+        }
+        let path = request.uri().path();
+        // Behind a balancer of connections, the client would ask this node for its health without end.
+        if path == WATCH && std::mem::replace(&mut has_watched, true) && !service.standard.readiness().wants_clients() {
+            server.shut_down();
+        }
+        let is_subscription = [SUBSCRIBE, pubsub::SUBSCRIBE].contains(&path);
+        if is_subscription && let Err(refusal) = crowd.check_room() {
+            spawn(respond(responder, ready(refuse(refusal))));
+            continue;
+        }
         match Deadline::of(&request) {
-            None if [SUBSCRIBE, pubsub::SUBSCRIBE].contains(&request.uri().path()) => {
-                crowd.spawn(respond(responder, service.call(request)))
-            }
+            None if is_subscription => crowd.spawn(respond(responder, service.call(request))),
+            Some(deadline) if is_subscription => crowd.spawn(deadline.respond(responder, service.call(request))),
             None => _ = spawn(respond(responder, service.call(request))),
             Some(deadline) => _ = spawn(deadline.respond(responder, service.call(request))),
         }

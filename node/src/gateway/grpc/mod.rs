@@ -21,6 +21,7 @@ mod pubsub;
 mod push;
 mod read;
 mod service;
+mod serving;
 mod small;
 mod standard;
 mod status;

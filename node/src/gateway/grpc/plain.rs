@@ -29,7 +29,7 @@ pub(super) async fn serve(
     let mut is_new = true;
     loop {
         let next = poll_fn(|cx| {
-            if stop.poll(cx).is_ready() {
+            if service.connection.must_end(&stop, cx) {
                 server.shut_down();
             }
             server.poll_call(cx)

@@ -1,6 +1,7 @@
 //! The standard gRPC services on the client port: health checks and reflection.
 
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,9 +11,11 @@ use http_body_util::BodyExt as _;
 use tokio::sync::Mutex;
 use tonic::service::Routes;
 use tonic_health::ServingStatus;
-use tonic_health::server::HealthReporter;
+use tonic_health::pb::health_server::HealthServer;
+use tonic_health::server::{HealthReporter, HealthService};
 use tower_service::Service as _;
 
+use super::serving::{Checks, SERVING};
 use super::status::bound_message;
 use crate::ready::Readiness;
 
@@ -40,6 +43,8 @@ pub(crate) struct StandardServices {
     readiness: Arc<Readiness>,
     /// The status in `health`. `None` before the first check, which precedes the first call.
     reported: Arc<Mutex<Option<ServingStatus>>>,
+    /// The same for the name [`SERVING`].
+    serving: Arc<Mutex<Option<ServingStatus>>>,
 }
 
 impl StandardServices {
@@ -48,7 +53,8 @@ impl StandardServices {
     /// # Errors
     /// When the protobuf descriptors in the binary are invalid.
     pub(crate) fn new(readiness: Arc<Readiness>) -> io::Result<Self> {
-        let (health, checks) = tonic_health::server::health_reporter();
+        let health = HealthReporter::new();
+        let checks = HealthServer::new(Checks(HealthService::from_health_reporter(health.clone())));
         let reflection = || {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(broky_proto::DESCRIPTORS)
@@ -60,7 +66,7 @@ impl StandardServices {
             // Serve both versions of the reflection protocol, because older clients know only `v1alpha`.
             .add_service(v1.max_decoding_message_size(REFLECTION_BYTES_MAX))
             .add_service(v1alpha.max_decoding_message_size(REFLECTION_BYTES_MAX));
-        Ok(Self { routes: routes.prepare(), health, readiness, reported: Arc::default() })
+        Ok(Self { routes: routes.prepare(), health, readiness, reported: Arc::default(), serving: Arc::default() })
     }
 
     /// Serves one call.
@@ -86,8 +92,26 @@ impl StandardServices {
 
     /// Reports each change of the readiness to open `Watch` calls. Never returns.
     pub(crate) async fn keep_fresh(self) {
+        let mut maps = self.readiness.control().map();
+        let mut cuts = self.readiness.control().cut_off();
         loop {
-            rest(if self.refresh().await { WATCH_READY } else { WATCH_UNREADY }).await;
+            let mut pause = pin!(rest(if self.refresh().await { WATCH_READY } else { WATCH_UNREADY }));
+            loop {
+                tokio::select! {
+                    () = &mut pause => break,
+                    Ok(()) = cuts.changed() => break,
+                    Ok(()) = maps.changed() => self.refresh_serving().await,
+                }
+            }
+        }
+    }
+
+    async fn refresh_serving(&self) {
+        let mut reported = self.serving.lock().await;
+        let status = if self.readiness.wants_clients() { ServingStatus::Serving } else { ServingStatus::NotServing };
+        if *reported != Some(status) {
+            self.health.set_service_status(SERVING, status).await;
+            *reported = Some(status);
         }
     }
 
@@ -99,6 +123,7 @@ impl StandardServices {
 
     /// Checks the readiness, and reports it if it has changed. Returns whether the node is ready.
     async fn refresh(&self) -> bool {
+        self.refresh_serving().await;
         let is_ready = self.readiness.obstacle().await.is_none();
         let mut reported = self.reported.lock().await;
         // A check that began before the stop must not undo the report of the stop.

@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use broky_net::http2::Received;
 use broky_proto::error::Refusal;
@@ -13,7 +14,10 @@ use http::Request;
 use tokio::sync::watch;
 
 use super::read::Messages;
-use crate::worker::{CallEnd, Session, shutting_down};
+use crate::worker::{CallEnd, Leave, Session, shutting_down};
+
+/// A cut-off node ends a new call after this time. An old map only costs a client some forwarding.
+const CUT_OFF_QUIET: Duration = Duration::from_secs(5);
 
 /// Completes when the node has a newer cluster map than the client.
 type Changed = Pin<Box<dyn Future<Output = Result<(), Refusal>> + Send>>;
@@ -21,7 +25,8 @@ type Changed = Pin<Box<dyn Future<Output = Result<(), Refusal>> + Send>>;
 /// The response body of a `Topology` call.
 pub(crate) struct Topology {
     stop: CallEnd,
-    _session: Session,
+    leave: Leave,
+    session: Session,
     latest: watch::Receiver<TopologyResponse>,
     changed: Option<Changed>,
     /// The request body. The request has no fields, but the node reads it in order to reject an invalid one. `None`
@@ -34,7 +39,7 @@ impl Topology {
         let latest = session.topology();
         let stop = session.call_end();
         let request = Some(Messages::new(session, request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded));
-        Self { stop, _session: session.clone(), latest, changed: None, request }
+        Self { stop, leave: session.leave(CUT_OFF_QUIET), session: session.clone(), latest, changed: None, request }
     }
 
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
@@ -45,7 +50,8 @@ impl Topology {
         }
         // The first response does not wait for a change.
         if let Some(changed) = &mut self.changed {
-            self.stop.check(cx)?;
+            self.stop.check_local(cx)?;
+            self.leave.check(&self.session, cx)?;
             ready!(changed.as_mut().poll(cx))?;
         }
         let response = frame::encode(&*self.latest.borrow_and_update());

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use broky_net::port::Permit;
 use futures_util::FutureExt as _;
+use http::{HeaderValue, header};
 use http_body_util::Either;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -105,7 +106,10 @@ async fn exchange(
         let version = request.version();
         request.extensions_mut().insert(HalfClosed(is_half_closed.subscribe()));
         // hyper keeps the memory of this future for the whole connection, so the large one is in a box.
-        Box::pin(respond(connection.clone(), pages.clone(), request.map(Either::Left))).map(move |response| {
+        Box::pin(respond(connection.clone(), pages.clone(), request.map(Either::Left))).map(move |mut response| {
+            if connection.is_dismissed() {
+                response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+            }
             upgraded.set(response.extensions().get::<Proof>().copied());
             Ok::<_, Infallible>(lent.keep_lasting(version, lent.charge_growth(connection, response)))
         })

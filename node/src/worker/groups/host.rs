@@ -4,12 +4,14 @@ use broky_control::ClusterTime;
 use broky_group::{Clock, Demands, GroupName, GroupShare, Host, Options, Patterns, Support, Zones, vbucket_of};
 use broky_host::group::{NodePatterns, share_of};
 use broky_host::shard_view::MappedShard;
+use broky_proto::id::VBucketId;
 use broky_records::ShardView;
 use broky_ring::level::Level;
 
 use crate::backlogs::Hub;
 use crate::worker::now_unix_ns;
 use crate::worker::peer::peers::Peers;
+use crate::worker::service::Service;
 use crate::zones::is_old_zone;
 
 pub(super) struct WorkerHost<'a> {
@@ -17,6 +19,7 @@ pub(super) struct WorkerHost<'a> {
     pub(super) peers: &'a Peers,
     pub(super) cluster_time: &'a ClusterTime,
     pub(super) hub: &'a Hub,
+    pub(super) service: &'a Service,
 }
 
 impl Host for WorkerHost<'_> {
@@ -45,6 +48,10 @@ impl Host for WorkerHost<'_> {
 
     fn share_of(&self, group: &GroupName) -> Option<GroupShare<'_>> {
         share_of(self.shard.0, group)
+    }
+
+    fn is_cut_from(&self, vbucket: VBucketId) -> bool {
+        self.service.is_cut_from(self.shard.1, vbucket)
     }
 
     fn patterns(&self) -> &dyn Patterns {

@@ -166,7 +166,13 @@ impl Driver {
         let Worker { groups, peers, .. } = &*self.0;
         let mut out = groups.spare.take();
         let result = self.look(|shard| {
-            let mut host = WorkerHost { shard, peers, cluster_time: &self.0.cluster_time, hub: &self.0.hub };
+            let mut host = WorkerHost {
+                shard,
+                peers,
+                cluster_time: &self.0.cluster_time,
+                hub: &self.0.hub,
+                service: &self.0.clients.service,
+            };
             input(&mut groups.coordinator.borrow_mut(), &mut host, &mut out)
         });
         out.drain(..).for_each(|action| self.carry_out(action));

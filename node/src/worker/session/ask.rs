@@ -4,19 +4,21 @@ use std::future::poll_fn;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use broky_group::{First, group_name};
+use broky_group::{First, group_name, vbucket_of};
 use broky_proto::error::Refusal;
 use broky_proto::limits::KEY_BYTES_MAX;
 use broky_proto::v1::{
     ConsumeResponse, ErrorCode, GroupAction, GroupChange, JobsAction, JobsRequest, JobsResponse, Join, NewJob,
     RespondersRequest,
 };
+use broky_shard::ShardConfig;
 use prost::Message as _;
 
 use super::Session;
 use crate::audit::Audit;
 use crate::worker::Sought;
 use crate::worker::groups::Groups;
+use crate::worker::service::cut_off;
 
 /// A question about responders may have taken this much longer to the node than its request.
 const JITTER: Duration = Duration::from_millis(20);
@@ -40,17 +42,34 @@ impl Session {
 
     async fn ask_group(&self, request: First) -> Result<ConsumeResponse, Refusal> {
         self.check_token()?;
+        self.check_coordinator(&request)?;
         let mut end = self.call_end();
         let audit = self.audit(&request);
         let response = tokio::select! {
             biased;
             response = Groups::of(&self.worker).ask(request) => response,
-            refusal = poll_fn(|cx| end.check(cx).map_or_else(Poll::Ready, |()| Poll::Pending)) => Err(refusal),
+            refusal = poll_fn(|cx| end.check(cx).map_or_else(Poll::Ready, |()| Poll::Pending)) => Err(self.dismiss(refusal)),
         };
         if let Some(audit) = audit {
             audit.finish(outcome_of(response.as_ref()).as_deref());
         }
         response
+    }
+
+    /// Fails when the node is cut off, and the request would have to wait for the end of the cut.
+    pub(super) fn check_coordinator(&self, request: &First) -> Result<(), Refusal> {
+        if !self.worker.clients.service.is_cut_off() {
+            return Ok(());
+        }
+        let (group, is_count) = match request {
+            First::Join(join) => (&join.group, false),
+            First::Change(change) => (&change.group, false),
+            First::Jobs(jobs) => (&jobs.group, jobs.action() == JobsAction::Count),
+        };
+        let ShardConfig { me, vbuckets, .. } = *self.worker.shard.read().config();
+        let id = vbucket_of(&group_name(group)?, vbuckets);
+        let is_answered_here = is_count && self.worker.peers.map().vbucket(id).is_some_and(|it| it.leader == Some(me));
+        if self.worker.is_cut_from(id) && !is_answered_here { Err(self.dismiss(cut_off())) } else { Ok(()) }
     }
 
     /// Begins the log line of a request. `None` when the request removes and changes nothing, or is ordinary traffic.

@@ -1,4 +1,4 @@
-//! Ends an open call when its signed token expires, or when the node stops.
+//! Ends an open call when its signed token expires, or when the node stops or is cut off.
 
 use std::pin::Pin;
 use std::task::Context;
@@ -9,6 +9,7 @@ use tokio::time::{Sleep, sleep_until};
 
 use super::Session;
 use crate::worker::StopWatch;
+use crate::worker::service::{Cuts, cut_off};
 
 /// Lets one task notice that the token of its call has expired.
 pub(super) struct Expiry(Option<Pin<Box<Sleep>>>);
@@ -17,11 +18,13 @@ pub(super) struct Expiry(Option<Pin<Box<Sleep>>>);
 pub(crate) struct CallEnd {
     stop: StopWatch,
     expiry: Expiry,
+    cuts: Cuts,
 }
 
 impl Session {
     pub(crate) fn call_end(&self) -> CallEnd {
-        CallEnd { stop: StopWatch::new(self.worker.clients.stop.clone()), expiry: self.expiry() }
+        let service = &self.worker.clients.service;
+        CallEnd { stop: StopWatch::new(service.clone()), expiry: self.expiry(), cuts: service.cuts() }
     }
 
     pub(super) fn expiry(&self) -> Expiry {
@@ -45,8 +48,19 @@ impl Expiry {
 impl CallEnd {
     /// Fails when the call must end. Otherwise a later end wakes the task.
     pub(crate) fn check(&mut self, cx: &mut Context<'_>) -> Result<(), Refusal> {
+        self.check_local(cx)?;
+        if self.is_cut() { Err(cut_off()) } else { Ok(()) }
+    }
+
+    /// Like [`Self::check`], for a call that needs no other node.
+    pub(crate) fn check_local(&mut self, cx: &mut Context<'_>) -> Result<(), Refusal> {
         self.stop.check(cx)?;
         self.expiry.check(cx)
+    }
+
+    /// Whether the node has been cut off during the call.
+    pub(super) fn is_cut(&self) -> bool {
+        self.stop.service.is_cut_since(self.cuts)
     }
 }
 

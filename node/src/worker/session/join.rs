@@ -114,6 +114,7 @@ async fn read(
         };
         let held = session.hold(Shape::CONSUME.weigh(&first)?)?;
         let first = First::decode(first)?;
+        session.check_coordinator(&first)?;
         let reads = [JobsAction::List, JobsAction::Get, JobsAction::Trail];
         let reader = matches!(&first, First::Jobs(jobs) if reads.contains(&jobs.action())).then(|| session.clone());
         // The send fails only when the call has ended.
@@ -136,7 +137,7 @@ async fn read(
     };
     drop(messages);
     let has_expired = session.user.has_expired();
-    let is_stopping = session.worker.clients.stop.is_stopping();
+    let is_stopping = session.worker.clients.service.is_stopping();
     drop(session);
     if has_expired && !is_stopping {
         // The coordinator ends this call when the member has joined again.

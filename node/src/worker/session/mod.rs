@@ -14,7 +14,7 @@
 //! | [`Session::arrival`] | the bounds of partly received requests; a gateway must report what it buffers |
 //! | [`Session::hold`] | the same bounds, for large requests that have arrived |
 //!
-//! Each call ends when its signed token expires ([`CallEnd`]).
+//! Each call ends when its signed token expires ([`CallEnd`]), or when the node [cannot serve](super::service) it.
 //!
 //! A session *pulls* requests from its gateway. While a guard says to wait, the session does not pull, and the
 //! transport's flow control stops the client.
@@ -27,6 +27,7 @@ mod copies;
 mod end;
 mod held;
 mod join;
+mod leave;
 mod mqtt;
 mod pace;
 mod push;
@@ -51,6 +52,7 @@ pub(crate) use self::copies::CopiesAsked;
 pub(crate) use self::end::CallEnd;
 pub(crate) use self::held::Held;
 pub(crate) use self::join::Membership;
+pub(crate) use self::leave::Leave;
 pub(crate) use self::mqtt::MqttCall;
 pub(crate) use self::push::PushCall;
 pub(crate) use self::single::PushTurn;

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use broky_mqtt::codec::{Connect, Fault, Reason};
 use broky_mqtt::{Cluster as _, ConnectionId, Input, Output, User as _};
+use broky_proto::error::CUT_OFF_REASON;
 use broky_proto::v1::ErrorCode;
 use ring::rand::{SystemRandom, generate};
 use tokio::time::{Sleep, sleep};
@@ -28,6 +29,10 @@ pub(crate) struct MqttCall {
 impl Session {
     /// Begins a connection. The broker wakes the calling task whenever the connection has work.
     pub(crate) async fn mqtt(self, connect: &Connect<'_>, credential: Credential) -> Result<MqttCall, Fault> {
+        if self.worker.clients.service.is_cut_off() {
+            return Err(Reason::UNAVAILABLE.because(CUT_OFF_REASON));
+        }
+        let end = self.call_end();
         let upgraded = self.worker.hub.await_jobs().await;
         upgraded.map_err(|_| Reason::UNAVAILABLE.because("a node is older than 0.4.0, or does not answer"))?;
         let random = || generate(&SystemRandom::new()).map(|bytes| u128::from_le_bytes(bytes.expose()));
@@ -48,7 +53,7 @@ impl Session {
         }
         let id = driver.tell(|broker, node| broker.connect(node, connect, Box::new(user), [one, other]));
         self.worker.mqtt.set_waker(id, Some(waker));
-        let mut call = MqttCall { end: self.call_end(), session: self, driver, id, pause: None };
+        let mut call = MqttCall { end, session: self, driver, id, pause: None };
         // A new connection also waits, so that a user cannot evade the rate limit by connecting again.
         call.pace(connect.will.as_ref().map_or(0, |will| will.payload.len()));
         Ok(call)
@@ -56,11 +61,12 @@ impl Session {
 }
 
 impl MqttCall {
-    /// Whether the gateway may offer bytes now. Also ends the connection when its token expires, or the node stops.
+    /// Whether the gateway may offer bytes now. Also ends the connection when its token expires, or the node cannot serve.
     pub(crate) fn poll_ready(&mut self, cx: &mut Context<'_>) -> bool {
         if let Err(refusal) = self.end.check(cx) {
             self.fail(match refusal.code == ErrorCode::Unauthenticated {
                 true => Reason::MAXIMUM_CONNECT_TIME.because("the token has expired"),
+                false if self.end.is_cut() => Reason::UNAVAILABLE.because(CUT_OFF_REASON),
                 false => Reason::SHUTTING_DOWN.because("the node stops"),
             });
         }

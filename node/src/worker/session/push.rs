@@ -10,9 +10,10 @@ use broky_proto::v1::PushResponse;
 use super::pace::Paced;
 use super::silent::Kept;
 use super::{Requests, Session};
+use crate::worker::CallEnd;
 use crate::worker::bulk::Intake;
 use crate::worker::requests::PushTicket;
-use crate::worker::{CallEnd, ToWorker};
+use crate::worker::service::cut_off;
 
 /// When this many requests of a stream wait for their outcome, the node stops reading the stream.
 pub(super) const IN_FLIGHT_MAX: usize = 1024;
@@ -54,10 +55,7 @@ impl Session {
     /// Lets this node's routers forget the failed messages of a producer that has no request in flight. It may retry them
     /// through another node, and this node would then wait for that retry for ever.
     pub(crate) fn forget_failures(&self, producer: ProducerId) {
-        for inbox in &self.worker.inboxes {
-            // The send fails only when the node stops.
-            let _ = inbox.send(ToWorker::ForgetFailures(producer));
-        }
+        self.worker.forget_failures(producer);
     }
 }
 
@@ -74,12 +72,20 @@ impl<R: Requests> PushCall<R> {
         if self.end.is_none()
             && let Poll::Ready(end) = self.poll_read(cx)
         {
-            self.end = Some(end);
+            self.end = Some(end.map_err(|refusal| self.session.dismiss(refusal)));
         }
         self.intake.end_poll(&self.session.worker.pushes.small_traffic);
         let had_room = self.has_room();
         while let Some((ticket, bytes)) = self.in_flight.front_mut() {
-            let Poll::Ready(response) = ticket.poll(cx) else { break };
+            let response = match ticket.poll(cx) {
+                Poll::Ready(response) => response,
+                Poll::Pending if self.stop.is_cut() => {
+                    // A later request of this stream must not overtake the retry.
+                    self.end.get_or_insert_with(|| Err(self.session.dismiss(cut_off())));
+                    ticket.unknown()
+                }
+                Poll::Pending => break,
+            };
             self.in_flight_bytes -= *bytes;
             self.kept.take(response, ticket.is_silent, &mut respond);
             self.in_flight.pop_front();

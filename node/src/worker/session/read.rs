@@ -1,7 +1,7 @@
 //! The reads that see every acknowledged write. They go to the leaders, and the crate `shard` explains them.
 
 use broky_proto::error::Refusal;
-use broky_proto::v1::ValueRequest;
+use broky_proto::v1::{ErrorCode, ValueRequest};
 use broky_proto::{exact_pattern, read};
 use bytes::Bytes;
 
@@ -32,7 +32,14 @@ impl Session {
         let request = read::value(key_partition, key.clone())?;
         self.worker.clients.access.check_patterns(&self.user, &[exact_pattern(&key)])?;
         self.check_token()?;
-        Ok(self.worker.read(request).await?.into_value()?.unwrap_or_default())
+        self.worker.check_reach(&request.1).map_err(|_| self.refuse_read())?;
+        let answer = self.worker.read(request).await.map_err(|refusal| self.dismiss(refusal))?;
+        Ok(answer.into_value()?.unwrap_or_default())
+    }
+
+    pub(super) fn refuse_read(&self) -> Refusal {
+        let reason = "no leader answers the read, because this node is cut off; `stale` allows an old answer";
+        self.dismiss(Refusal::new(ErrorCode::NotReady, reason))
     }
 
     /// Counts a large response towards the memory of clients, because a slow client can keep it for long.

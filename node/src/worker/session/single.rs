@@ -5,6 +5,7 @@
 //! other, so such a duplicate may never have been stored. It gets the outcome `UNKNOWN`.
 
 use std::future::poll_fn;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use broky_proto::error::Refusal;
@@ -13,7 +14,8 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 
 use super::{Requests, Session};
-use crate::worker::requests::Proof;
+use crate::threads::spawn;
+use crate::worker::requests::{Proof, PushTicket};
 
 const UNPROVEN: &str = "later messages of this producer are stored, and the node no longer knows whether this one is; \
     send one request at a time, or use a retry key";
@@ -71,13 +73,34 @@ impl PushTurn {
             meter.note_pushed(Instant::now(), request.len());
         }
         self.0.check_token()?;
-        let mut ticket = worker.push_as(user, gauge, request, None)?;
-        let mut response = poll_fn(|cx| ticket.poll(cx)).await;
-        if let Proof::ByPositions { are_wanted } = ticket.proof {
+        let mut ticket = worker.push_as(user, gauge, request, None).map_err(|refusal| self.0.dismiss(refusal))?;
+        let cuts = worker.clients.service.cuts();
+        let answered = poll_fn(|cx| match ticket.poll(cx) {
+            Poll::Pending if worker.clients.service.is_cut_since(cuts) => Poll::Ready(None),
+            poll => poll.map(Some),
+        });
+        let Some(mut response) = answered.await else { return Ok(self.give_up(ticket)) };
+        if let Proof::ByPositions { are_wanted, .. } = ticket.proof {
             doubt_unproven(&mut response);
             response.positions.retain(|_| are_wanted);
         }
         Ok(response)
+    }
+
+    /// Answers a push that waits at a cut-off node.
+    #[cold]
+    fn give_up(&self, mut ticket: PushTicket) -> PushResponse {
+        let response = ticket.unknown();
+        self.0.worker.clients.dismiss(self.0.connection);
+        // The producer retries at another node. So a later failure must not make this node's routers wait for that retry.
+        if let Proof::ByPositions { producer, .. } = ticket.proof {
+            let worker = self.0.worker.clone();
+            spawn(async move {
+                poll_fn(|cx| ticket.poll(cx)).await;
+                worker.forget_failures(producer);
+            });
+        }
+        response
     }
 }
 

@@ -20,7 +20,7 @@ use prost::Message as _;
 use tokio::time::Sleep;
 
 use super::end::Expiry;
-use super::{Requests, Session};
+use super::{Leave, Requests, Session};
 use crate::client_memory::Charge;
 use crate::process_memory::Reservation;
 use crate::threads::Bulk;
@@ -38,6 +38,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 const TURN_REQUESTS_MAX: usize = 64;
 /// Time that a subscription may wait until this node can serve it.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
+/// At a cut-off node, a new subscription ends after so long without a frame. Heartbeats must be further apart.
+const CUT_OFF_QUIET: Duration = Duration::from_millis(500);
 
 /// An open subscription. Dropping it closes the subscription.
 struct Subscription {
@@ -65,6 +67,7 @@ pub(crate) struct SubscribeCall<R> {
     omits_idle_heartbeats: bool,
     /// Whether the node was set aside at the latest poll. `None` when the client could not resume at another node.
     was_aside: Option<bool>,
+    leave: Leave,
     state: State,
 }
 
@@ -90,6 +93,7 @@ impl Session {
             is_half_closed: false,
             omits_idle_heartbeats: false,
             was_aside: None,
+            leave: self.leave(CUT_OFF_QUIET),
             state,
         }
     }
@@ -120,6 +124,9 @@ impl Session {
             session.worker.pace_subscription().await;
             let Some(vbuckets) = current else { return session.open_after(open, Vec::new(), &agent, charge) };
             InterestKey::of(&open)?;
+            if vbuckets.iter().any(|id| session.worker.is_cut_from(*id)) {
+                return Err(session.refuse_read());
+            }
             let ends = session.worker.ends(&vbuckets).await?;
             session.open_after(open, ends, &agent, charge)
         };
@@ -151,7 +158,7 @@ impl<R: Requests> SubscribeCall<R> {
 
     /// Ends the call when this node is set aside, so that the client resumes at another one. A client that returns may stay.
     pub(crate) fn leave_when_aside(&mut self) {
-        self.was_aside = Some(self.session.worker.readers.is_node_aside());
+        self.was_aside = Some(self.session.worker.clients.service.is_aside());
     }
 
     /// Lets the client use [`Session::report_progress`]. `None` until the subscription is open.
@@ -162,7 +169,7 @@ impl<R: Requests> SubscribeCall<R> {
 
     fn check_aside(&mut self) -> Result<(), Refusal> {
         let Some(was_aside) = &mut self.was_aside else { return Ok(()) };
-        let is_aside = self.session.worker.readers.is_node_aside();
+        let is_aside = self.session.worker.clients.service.is_aside();
         if !std::mem::replace(was_aside, is_aside) && is_aside {
             return Err(Refusal::new(ErrorCode::NotReady, "this node is set aside, because it keeps stalling"));
         }
@@ -180,10 +187,20 @@ impl<R: Requests> SubscribeCall<R> {
         }
         self.read(cx)?;
         match &mut self.state {
-            State::Open(subscription) => subscription.poll_next(cx).map_err(|refusal| {
-                subscription.may_return = refusal.code.is_retryable();
-                refusal
-            }),
+            State::Open(subscription) => {
+                let mut next = subscription.poll_next(cx);
+                if next.is_ready() {
+                    self.leave.note_frame();
+                } else if !subscription.has_more_here()
+                    && let Err(refusal) = self.leave.check(&self.session, cx)
+                {
+                    next = Poll::Ready(Some(Err(refusal)));
+                }
+                next.map_err(|refusal| {
+                    subscription.may_return = refusal.code.is_retryable();
+                    refusal
+                })
+            }
             State::Asking(opening) => {
                 let subscription = ready!(opening.as_mut().poll(cx))?;
                 self.enter(State::Open(subscription));
@@ -237,6 +254,9 @@ impl<R: Requests> SubscribeCall<R> {
     fn handle(&mut self, request: SubscribeRequest, bytes: usize) -> Result<(), Refusal> {
         match (&mut self.state, request.request) {
             (State::Opening(_), Some(Request::Open(open))) => {
+                if open.stale || !open.until.is_empty() {
+                    self.leave.note_finite();
+                }
                 self.enter(self.session.open(open, bytes, &self.agent)?);
                 Ok(())
             }
@@ -263,6 +283,14 @@ fn violation(reason: &'static str) -> Refusal {
 }
 
 impl Subscription {
+    /// Whether the node is cut off, and the pending subscription waits only for its turn or for its client.
+    fn has_more_here(&self) -> bool {
+        let worker = &self.worker;
+        worker.clients.service.is_cut_off()
+            && (!worker.readers.is_waiting(self.id)
+                || self.deadline.is_none() && worker.shard.read().may_have_more(self.id))
+    }
+
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
         if let Some(deadline) = &mut self.deadline {
             if self.worker.has_begun(self.id) {

@@ -165,7 +165,7 @@ async fn subscription_that_can_move_ends_only_when_its_node_steps_aside() {
     let subscribe = || session.subscribe(stream::pending(), String::new());
     let [mut moves, stays, mut returned] = [(); 3].map(|()| subscribe());
     moves.leave_when_aside();
-    session.worker.readers.note_aside(true);
+    session.worker.note_aside(true);
     returned.leave_when_aside();
     let mut cx = Context::from_waker(Waker::noop());
     let polls = [moves, stays, returned].map(|mut call| call.poll_next(&mut cx).map_err(|refusal| refusal.code));

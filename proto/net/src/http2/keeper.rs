@@ -87,6 +87,13 @@ impl<P: Pings> Keeper<P> {
         keeper
     }
 
+    #[cfg(feature = "node")]
+    pub(crate) fn set_keep_alive(&mut self, keep_alive: KeepAlive) {
+        self.keep_alive = keep_alive;
+        let due = self.timer.deadline().min(Instant::now() + keep_alive.interval);
+        self.timer.as_mut().reset(due);
+    }
+
     /// Call this after each poll of the connection. `announce` must send a new window to the peer.
     pub(crate) fn poll(
         &mut self,

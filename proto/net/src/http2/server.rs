@@ -52,9 +52,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, B: Buf> Server<S, B> {
         self.connection.graceful_shutdown();
     }
 
-    /// Applies from the next check for silence on.
+    /// Replaces the limits for silence.
     pub fn set_keep_alive(&mut self, keep_alive: KeepAlive) {
-        self.keeper.keep_alive = keep_alive;
+        self.keeper.set_keep_alive(keep_alive);
     }
 
     /// The received traffic of the connection.
@@ -71,8 +71,9 @@ where
 {
     let (mut head, body) = tokio::select! {
         biased;
-        response = response => response.into_parts(),
+        // After a stall, a call arrives together with its reset. Its push must not overwrite the caller's later ones.
         _ = poll_fn(|cx| responder.poll_reset(cx)) => return,
+        response = response => response.into_parts(),
     };
     let is_empty = body.is_end_stream();
     if let Some(bytes) = body.size_hint().exact().filter(|_| !is_empty) {
