@@ -122,7 +122,10 @@ impl<C: Call> Opening<C> {
                 OpenError::Unconfirmed(_) => false,
                 OpenError::Connect(_) => self.shared.is_closed(),
             };
-            if is_final || is_late {
+            // One silent connection can use up the whole time, although another node would answer at once.
+            let is_first_silence = tried.is_empty() && matches!(error, OpenError::Unconfirmed(CallError::TimedOut(_)));
+            let has_second_try = is_first_silence && self.shared.pool.order(None, None).len() > 1;
+            if is_final || is_late && !has_second_try {
                 return Err(error);
             }
             tracing::debug!(%error, "stream not opened");
