@@ -15,10 +15,10 @@ pub struct ChaosArgs {
     /// Number of nodes, from 3 to 9.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=9))]
     pub nodes: u8,
-    /// The same seed gives the same faults, on the same nodes, in the same order. Default: random.
+    /// The same seed gives the same faults in the same order. Default: random.
     #[arg(long, value_name = "S")]
     pub seed: Option<u64>,
-    /// The kinds of faults, separated by commas. Default: all that this system allows.
+    /// The kinds of faults, separated by commas. Default: all that this system allows, except gap.
     #[arg(long, value_name = "KIND,..", value_enum, value_delimiter = ',')]
     pub faults: Vec<Kind>,
     /// How long a kill, pause or cut lasts. It lasts at least until the other nodes have taken over.
@@ -27,6 +27,9 @@ pub struct ChaosArgs {
     /// Stop the command after this time, and end with code 75.
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_time)]
     pub timeout: Duration,
+    /// Fail when the command stays on a silent connection for longer than this, or broky's own messages wait so long.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub max_wait: Option<Duration>,
     /// Also write the verdict, the faults and the timeline to this file, as one JSON object.
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
@@ -46,6 +49,22 @@ pub enum Kind {
     Cut,
     /// Stop a node with SIGTERM, and start it again at once.
     Restart,
+    /// Lose the answers to the command for a moment, and then reset its connections. Needs Linux.
+    Drop,
+    /// Silence the command's open connections to a node for good. New ones work. Needs Linux.
+    Hang,
+    /// Keep the command from the first node for good. Needs Linux.
+    Block,
+    /// Keep the command away, and evict the messages that it has not got. Needs Linux.
+    Gap,
+}
+
+impl Kind {
+    /// Whether the fault hits the connections of the command, and no node.
+    #[must_use]
+    pub fn is_aimed(self) -> bool {
+        matches!(self, Self::Drop | Self::Hang | Self::Block | Self::Gap)
+    }
 }
 
 impl fmt::Display for Kind {
@@ -55,6 +74,10 @@ impl fmt::Display for Kind {
             Self::Pause => "pause",
             Self::Cut => "cut",
             Self::Restart => "restart",
+            Self::Drop => "drop",
+            Self::Hang => "hang",
+            Self::Block => "block",
+            Self::Gap => "gap",
         })
     }
 }

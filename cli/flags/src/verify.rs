@@ -17,6 +17,9 @@ pub struct VerifyArgs {
     /// subscribers and groups with the pattern `*` do not get the messages.
     #[arg(long, default_value = INBOX_PREFIX, value_parser = parse_prefix)]
     pub prefix: String,
+    /// Fail when a push or a delivery waits longer than this. Default: only report the waits.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub max_wait: Option<Duration>,
     /// Print the verdict and the timeline as JSON.
     #[arg(long)]
     pub json: bool,

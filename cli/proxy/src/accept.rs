@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use super::Shared;
 use super::door::Door;
 use super::faults::Party;
+use super::guest::{Guest, Reception};
 use super::pump::{Connection, reset};
 use super::shared::until_true;
 use super::source::{Ends, Source};
@@ -58,10 +59,18 @@ struct Visit {
 impl Visit {
     async fn take(self, stream: TcpStream) {
         let Ok(listener) = stream.local_addr() else { return };
-        let source = self.source(Ends { dialler: self.dialler, listener }).await;
+        let ends = Ends { dialler: self.dialler, listener };
+        let is_client_port = self.shared.place(self.node).is_some_and(|place| place.client == self.target);
+        let reception = self.shared.reception.get().filter(|_| is_client_port);
+        // No node dials a client port, so one look is enough.
+        let source = if reception.is_some() { self.shared.sources.find(ends).await } else { self.source(ends).await };
+        let guest = reception.filter(|_| source == Source::Unknown).map(|reception| (reception, Guest::new(self.node)));
         let (from, dialler_gone) = self.party(source);
         let to = Party::Node(self.node);
-        let (forth, back) = (self.shared.link(from, to), self.shared.link(to, from));
+        let (forth, back) = match &guest {
+            Some((_, guest)) => (guest.forth.clone(), guest.back.clone()),
+            None => (self.shared.link(from, to), self.shared.link(to, from)),
+        };
         let Ok(_slot) = self.shared.slots.clone().try_acquire_owned() else {
             forth.count(|counts| counts.connections_refused += 1);
             return reset(&stream);
@@ -72,6 +81,9 @@ impl Visit {
             counts.connections += 1;
             counts.connections_open += 1;
         });
+        if let Some((Reception(receive), guest)) = guest {
+            receive(guest);
+        }
         let (target, seed, target_gone) = (self.target, self.shared.seed, self.target_gone);
         let link = forth.clone();
         Connection { forth, back, target, seed, dial, dialler_gone, target_gone }.carry(stream).await;

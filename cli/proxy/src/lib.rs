@@ -27,6 +27,7 @@ mod accept;
 mod dice;
 mod door;
 mod faults;
+mod guest;
 mod held;
 mod link;
 mod pump;
@@ -40,6 +41,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 pub use self::faults::{Faults, Party};
+pub use self::guest::Guest;
+use self::guest::Reception;
 pub use self::link::Counts;
 pub use self::shared::Place;
 use self::shared::Shared;
@@ -102,6 +105,14 @@ impl Proxy {
     /// When neither an EOF nor a reset arrives within 100 ms, the proxy resets the connection.
     pub fn set_down(&self, node: usize) {
         self.shared.set_down(node);
+    }
+
+    /// Passes each later [`Guest`] to `receive`. The links of [`Party::Clients`] then carry only this process's connections.
+    ///
+    /// # Panics
+    /// At the second call.
+    pub fn receive_guests(&self, receive: impl Fn(Guest) + Send + Sync + 'static) {
+        assert!(self.shared.reception.set(Reception(Box::new(receive))).is_ok(), "a proxy has one reception");
     }
 
     /// Replaces the faults that the proxy applies to the link from one party to another.

@@ -24,6 +24,8 @@ pub struct Counts {
     pub bytes_taken: u64,
     /// Number of bytes that the proxy has delivered to the receivers.
     pub bytes: u64,
+    /// Number of EOFs and resets that the proxy has read from the senders.
+    pub ends_taken: u64,
 }
 
 /// A link in one direction.

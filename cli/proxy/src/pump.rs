@@ -193,6 +193,9 @@ impl Pump<'_> {
                 () = sleep_until(queued_until.unwrap_or_else(Instant::now)), if queued_until.is_some() => queued_until = None,
                 read = read(&mut sender, buffer, is_gone), if room > 0 && queued_until.is_none() => {
                     let now = Instant::now();
+                    if !matches!(read, Ok(1..)) {
+                        self.link.count(|counts| counts.ends_taken += 1);
+                    }
                     match read.map(|len| buffer.get(..len)) {
                         Ok(Some([]) | None) => held.end(now, End::Eof, &faults),
                         Ok(Some(bytes)) => {

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 
 use super::door::Door;
 use super::faults::Party;
+use super::guest::Reception;
 use super::link::Link;
 use super::source::Sources;
 
@@ -41,6 +42,7 @@ pub(super) struct Shared {
     pub slots: Arc<Semaphore>,
     /// Number of connections that the proxy could not attribute to a process.
     pub strangers: AtomicU64,
+    pub reception: OnceLock<Reception>,
     runtime: Handle,
     nodes: Mutex<Vec<Node>>,
     links: Mutex<BTreeMap<(Party, Party), Arc<Link>>>,
@@ -81,7 +83,18 @@ impl Shared {
             let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
             let (nodes, links, strangers) = (Mutex::default(), Mutex::default(), AtomicU64::new(0));
             let (closed, immortal) = (watch::Sender::default(), watch::Sender::default());
-            Self { seed, sources, slots, runtime, nodes, links, strangers, closed, immortal }
+            Self {
+                seed,
+                sources,
+                slots,
+                runtime,
+                nodes,
+                links,
+                strangers,
+                closed,
+                immortal,
+                reception: OnceLock::new(),
+            }
         })
     }
 

@@ -7,12 +7,15 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use broky_client::Client;
 use broky_node::json::Status;
 use broky_proxy::Proxy;
 use broky_shell::process_tree::ProcessTree;
 use rustix::process::Signal;
 use tokio::time::sleep;
 
+use super::connections::{Admission, Connections};
+use super::flood::evict_history;
 use super::plan::{Fault, Kind, Plan};
 use super::report::FaultRecord;
 use crate::local::{Nodes, watch};
@@ -23,12 +26,18 @@ use crate::verify::timeline::show_time;
 const PERIOD: Duration = Duration::from_millis(100);
 /// The time between two notices about a wait that has not ended.
 const REMIND_EVERY: Duration = Duration::from_secs(10);
+/// An aimed run waits this long for the command's first connection.
+const CONNECT_WAIT: Duration = Duration::from_secs(10);
+/// Long enough for a push and its delivery, and shorter than the time-outs of clients.
+const ANSWERS_LOST: Duration = Duration::from_millis(900);
 
 pub(super) struct Injector<'a> {
     pub plan: &'a Plan,
     pub nodes: &'a mut Nodes,
     /// The processes of the user's command. A restarted node must not count as one.
     pub command: &'a mut ProcessTree,
+    pub connections: &'a Connections,
+    pub client: &'a Client,
     pub timeline: &'a Timeline,
     pub records: Vec<FaultRecord>,
 }
@@ -36,21 +45,15 @@ pub(super) struct Injector<'a> {
 impl Injector<'_> {
     /// Injects faults until the caller drops the future, or a node ends by itself.
     pub(super) async fn run(&mut self) -> anyhow::Result<Infallible> {
+        let begun = Instant::now();
+        while self.plan.aims() && self.connections.summary().connections == 0 && begun.elapsed() < CONNECT_WAIT {
+            sleep(PERIOD).await;
+        }
         for (number, fault) in (1..=u64::MAX).zip(self.plan.faults()) {
             sleep(fault.calm).await;
-            let name = self.nodes.iter().nth(fault.node).context("the plan names no node")?.name.clone();
-            // A healed node gets its leads back after some seconds. Until then, a fault on it would disturb no push.
-            let is_target = |status: &Status| watch::is_whole(status) && leads(status, &name);
-            self.until("all copies are in sync, and the next node leads", None, &is_target).await?;
-            self.begin(fault);
-            self.timeline.say(format_args!("fault {number}: {} {name}: {}", fault.kind, effect(fault.kind)));
-            self.records.push(FaultRecord { kind: fault.kind, node: name.clone(), healed: false });
-            match fault.kind {
-                Kind::Kill | Kind::Pause | Kind::Cut => self.hold(fault.node, &name).await?,
-                Kind::Restart => {}
-            }
-            self.end(fault, &name).await?;
+            self.inject(number, fault).await?;
             self.until("all copies are in sync", None, &watch::is_whole).await?;
+            self.connections.note_healed();
             if let Some(record) = self.records.last_mut() {
                 record.healed = true;
             }
@@ -66,12 +69,41 @@ impl Injector<'_> {
         self.records
     }
 
-    fn begin(&mut self, Fault { kind, node, .. }: Fault) {
+    async fn inject(&mut self, number: u64, Fault { kind, node: planned, .. }: Fault) -> anyhow::Result<()> {
+        // A program that knows only one address usually takes the first.
+        let aimed = if kind == Kind::Block { 0 } else { self.connections.aim(planned) };
+        let node = if self.plan.aims() { aimed } else { planned };
+        let name = self.nodes.iter().nth(node).context("the plan names no node")?.name.clone();
+        // A healed node gets its leads back after some seconds. Until then, a fault on it would disturb no push.
+        let is_target = |status: &Status| watch::is_whole(status) && (kind.is_aimed() || leads(status, &name));
+        self.until("all copies are in sync, and the next node leads", None, &is_target).await?;
+        let target = (!matches!(kind, Kind::Drop | Kind::Gap)).then_some(node);
+        let shown = if target.is_some() { &name } else { "all" };
+        let connections = self.connections.note_fault(target);
+        if matches!(kind, Kind::Pause | Kind::Cut | Kind::Hang) {
+            self.connections.measure(target, number);
+        }
+        self.begin(kind, node);
+        self.timeline.say(format_args!("fault {number}: {kind} {shown}: {}", effect(kind)));
+        self.records.push(FaultRecord { kind, node: shown.to_owned(), connections, healed: false });
+        match kind {
+            Kind::Kill | Kind::Pause | Kind::Cut => self.hold(node, &name).await?,
+            Kind::Drop | Kind::Gap => sleep(ANSWERS_LOST).await,
+            Kind::Hang => sleep(self.plan.hold).await,
+            Kind::Restart | Kind::Block => {}
+        }
+        self.end(kind, node, &name).await
+    }
+
+    fn begin(&mut self, kind: Kind, node: usize) {
         match kind {
             Kind::Kill => self.nodes.kill(node),
             Kind::Pause => self.nodes.signal(node, Signal::STOP),
             Kind::Cut => self.nodes.proxy().into_iter().for_each(|proxy| proxy.isolate(node)),
             Kind::Restart => self.nodes.signal(node, Signal::TERM),
+            Kind::Drop | Kind::Gap => self.connections.set_admission(Admission::WithoutAnswers),
+            Kind::Hang => self.connections.hang(node),
+            Kind::Block => self.connections.block(node),
         }
     }
 
@@ -84,8 +116,20 @@ impl Injector<'_> {
         Ok(())
     }
 
-    async fn end(&mut self, Fault { kind, node, .. }: Fault, name: &str) -> anyhow::Result<()> {
+    async fn end(&mut self, kind: Kind, node: usize, name: &str) -> anyhow::Result<()> {
         match kind {
+            Kind::Hang | Kind::Block => {}
+            Kind::Drop | Kind::Gap => {
+                self.connections.set_admission(Admission::Refused);
+                if kind == Kind::Gap {
+                    let begun = Instant::now();
+                    evict_history(self.client, self.plan.nodes).await?;
+                    self.release();
+                    // The command's pauses between attempts have grown meanwhile.
+                    sleep(self.plan.hold + 2 * begun.elapsed()).await;
+                }
+                self.release();
+            }
             Kind::Pause | Kind::Cut => {
                 self.release();
                 self.timeline.say(format_args!("the {kind} of {name} ends"));
@@ -105,6 +149,7 @@ impl Injector<'_> {
     }
 
     fn release(&mut self) {
+        self.connections.set_admission(Admission::Open);
         (0..self.plan.nodes).for_each(|at| self.nodes.signal(at, Signal::CONT));
         self.nodes.proxy().into_iter().for_each(Proxy::heal);
     }
@@ -146,5 +191,9 @@ fn effect(kind: Kind) -> &'static str {
         Kind::Pause => "it is frozen, and its connections stay open",
         Kind::Cut => "it reaches no other node, but clients reach it",
         Kind::Restart => "it stops cleanly",
+        Kind::Drop => "the command loses some answers, and then its connections",
+        Kind::Hang => "the command's open connections to it stay silent for good, and new ones work",
+        Kind::Block => "the command cannot reach it for the rest of the run",
+        Kind::Gap => "the command is kept away until its unread messages are evicted",
     }
 }

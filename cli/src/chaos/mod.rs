@@ -1,12 +1,16 @@
 //! `broky chaos`: runs the user's command against a local cluster, and meanwhile breaks one node at a time.
 //!
 //! The command judges its own results, and its exit code is passed on. The numbered load of `broky verify` runs beside
-//! it. That load measures the waits, and shows whether the cluster itself has kept its promises.
+//! it. That load shows whether the cluster itself has kept its promises. The command reaches the nodes through the fault
+//! proxy, so that faults can aim at its [`connections`].
 
+mod connections;
+mod flood;
 mod injector;
 mod plan;
 mod program;
 mod report;
+mod silence;
 
 use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
@@ -25,10 +29,11 @@ use broky_shell::{open_files, say};
 use clap::ValueEnum as _;
 use tokio::runtime::Builder;
 
+use self::connections::Connections;
 use self::injector::Injector;
 use self::plan::{Kind, Plan};
 use self::program::Program;
-use self::report::{End, Report, code_after};
+use self::report::{End, Findings, Report, code_after};
 use crate::local::{Nodes, Setup, default_workers};
 use crate::verify::{Load, Timeline};
 
@@ -53,15 +58,16 @@ pub(crate) fn run(args: &ChaosArgs) -> anyhow::Result<()> {
 
 fn plan(args: &ChaosArgs) -> anyhow::Result<Plan> {
     let mut kinds = Kind::value_variants().to_vec();
-    kinds.retain(|kind| args.faults.is_empty() || args.faults.contains(kind));
-    if kinds.contains(&Kind::Cut)
+    kinds.retain(|kind| if args.faults.is_empty() { *kind != Kind::Gap } else { args.faults.contains(kind) });
+    let needs_proxy = |kind: &Kind| *kind == Kind::Cut || kind.is_aimed();
+    if let Some(kind) = kinds.iter().copied().find(needs_proxy)
         && let Err(error) = Proxy::check_system()
     {
         if !args.faults.is_empty() {
-            return Err(fail(CONFIG, format!("this system cannot cut nodes off: {error}; remove cut from --faults")));
+            return Err(fail(CONFIG, format!("this system has no fault proxy: {error}; remove {kind} from --faults")));
         }
-        say!("broky: this run has no cuts: {error}");
-        kinds.retain(|kind| *kind != Kind::Cut);
+        say!("broky: this run has no cuts, and no faults of connections: {error}");
+        kinds.retain(|kind| !needs_proxy(kind));
     }
     let seed = args.seed.unwrap_or_else(|| RandomState::new().hash_one(()) % SEEDS);
     Ok(Plan { seed, kinds, nodes: args.nodes.into(), hold: args.hold })
@@ -74,7 +80,7 @@ async fn supervise(args: &ChaosArgs, plan: &Plan) -> anyhow::Result<Report> {
     let setup = Setup {
         nodes: plan.nodes,
         workers: args.workers.unwrap_or_else(default_workers),
-        has_proxy: plan.kinds.contains(&Kind::Cut),
+        has_proxy: Proxy::check_system().is_ok(),
         mark: Some(mark.clone()),
     };
     timeline.say(format_args!("starting a cluster on this machine: {}", plan.flags()));
@@ -83,17 +89,26 @@ async fn supervise(args: &ChaosArgs, plan: &Plan) -> anyhow::Result<Report> {
         ending = signals.next() => return Err(fail(code_after(ending), "interrupted")),
     };
     timeline.say(format_args!("starting the command, with BROKY_SERVER={}", nodes.servers().join(",")));
+    let connections = Connections::new(nodes.proxy(), plan.nodes);
     let mut program = Program::start(&args.command, &nodes, &mark)?;
     // The proxy holds two files for each connection. The command has already inherited the user's limit.
     open_files::raise_limit();
-    let mut injector =
-        Injector { plan, nodes: &mut nodes, command: &mut program.processes, timeline: &timeline, records: Vec::new() };
+    let mut injector = Injector {
+        plan,
+        nodes: &mut nodes,
+        command: &mut program.processes,
+        connections: &connections,
+        client: load.client(),
+        timeline: &timeline,
+        records: Vec::new(),
+    };
     let mut end = tokio::select! {
         biased;
         ending = signals.next() => End::Signal(ending),
         status = &mut program.ended => End::Command(status??),
         () = tokio::time::sleep(args.timeout) => End::Timeout,
         Err(error) = injector.run() => End::Failure(error),
+        never = connections.keep_sampling() => match never {},
     };
     let faults = injector.finish();
     program.stop().await;
@@ -108,7 +123,9 @@ async fn supervise(args: &ChaosArgs, plan: &Plan) -> anyhow::Result<Report> {
             }
         },
     };
-    let report = Report::new(plan, &end, faults, cluster, timeline.events());
+    let cluster = cluster.map(|verdict| verdict.with_wait_limit(args.max_wait));
+    let findings = Findings { faults, cluster, command: setup.has_proxy.then(|| connections.summary()) };
+    let report = Report::new(plan, &end, findings, args.max_wait, timeline.events());
     if report.has_cluster_failed {
         timeline.show(nodes.keep_logs());
     }

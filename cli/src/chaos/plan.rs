@@ -32,12 +32,24 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn faults(&self) -> impl Iterator<Item = Fault> {
-        let kinds = self.rounds("kind", self.kinds.clone());
-        let nodes = self.rounds("node", (0..self.nodes).collect());
+        let kinds = self.rounds("kind", self.kinds.clone()).enumerate().flat_map(|(number, mut round)| {
+            round.retain(|kind| *kind != Kind::Block || number == 0 || self.kinds.len() == 1);
+            // A short run meets one failure of a node, and then the faults that expose the most programs. A hang is the
+            // last of these, because a program that still waits would miss the others.
+            let first = round.iter().copied().find(|kind| !kind.is_aimed());
+            round.sort_by_key(|kind| (Some(*kind) != first, !kind.is_aimed(), *kind == Kind::Hang));
+            round
+        });
+        let nodes = self.rounds("node", (0..self.nodes).collect()).flatten();
         kinds.zip(nodes).enumerate().map(|(at, (kind, node))| {
             let calm_ms = CALM_MS + self.draw(format_args!("calm {at}")) % CALM_MS;
             Fault { kind, node, calm: Duration::from_millis(calm_ms.into()) }
         })
+    }
+
+    /// Whether faults follow the command to the nodes that it uses. Otherwise the seed alone decides.
+    pub(super) fn aims(&self) -> bool {
+        self.kinds.iter().any(|kind| kind.is_aimed())
     }
 
     /// The flags that repeat this plan.
@@ -47,8 +59,8 @@ impl Plan {
         format!("--seed {} --nodes {} --faults {} --hold {hold}", self.seed, self.nodes, kinds.join(","))
     }
 
-    fn rounds<T: Clone + fmt::Display>(&self, purpose: &str, mut items: Vec<T>) -> impl Iterator<Item = T> {
-        (0..u64::MAX).flat_map(move |round| {
+    fn rounds<T: Clone + fmt::Display>(&self, purpose: &str, mut items: Vec<T>) -> impl Iterator<Item = Vec<T>> {
+        (0..u64::MAX).map(move |round| {
             items.sort_by_key(|item| self.draw(format_args!("{purpose} {round} {item}")));
             items.clone()
         })

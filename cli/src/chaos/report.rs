@@ -1,16 +1,18 @@
 //! The result of a run: as words, as JSON, and as an exit code.
 
 use std::process::ExitStatus;
+use std::time::Duration;
 
 use broky_shell::exit::{INTERRUPTED, NOT_IN_TIME, PIPE_CLOSED, UNAVAILABLE, fail};
 use broky_shell::say;
 use broky_shell::signals::Ending;
 use serde::Serialize;
 
+use super::connections::Summary;
 use super::plan::{Kind, Plan};
 use crate::guard::exit_code;
-use crate::verify::timeline::Events;
-use crate::verify::{Outcome, Verdict};
+use crate::verify::timeline::{Events, millis, show_time};
+use crate::verify::{Outcome, PROMISED_WAIT, Verdict};
 
 /// The exit code of shells after SIGTERM.
 const TERMINATED: u8 = 143;
@@ -27,8 +29,16 @@ pub(super) enum End {
 pub(super) struct FaultRecord {
     pub kind: Kind,
     pub node: String,
+    /// The command's open connections that the fault has met.
+    pub connections: usize,
     /// Whether all copies were in sync again before the run ended.
     pub healed: bool,
+}
+
+pub(super) struct Findings {
+    pub faults: Vec<FaultRecord>,
+    pub cluster: Option<Verdict>,
+    pub command: Option<Summary>,
 }
 
 #[derive(Serialize)]
@@ -43,6 +53,8 @@ pub(super) struct Report {
     untested: Vec<Kind>,
     /// The result of the numbered load. `None` when the run was aborted.
     cluster: Option<Verdict>,
+    /// `None` on a system without the fault proxy.
+    command: Option<Summary>,
     #[serde(skip)]
     pub has_cluster_failed: bool,
     #[serde(flatten)]
@@ -53,8 +65,8 @@ impl Report {
     pub(super) fn new(
         plan: &Plan,
         end: &End,
-        faults: Vec<FaultRecord>,
-        cluster: Option<Verdict>,
+        Findings { faults, cluster, command }: Findings,
+        max_wait: Option<Duration>,
         events: Events,
     ) -> Self {
         let when = match faults.len() {
@@ -71,10 +83,21 @@ impl Report {
             End::Command(_) if has_load_failed => {
                 (UNAVAILABLE, format!("the command passed {when}, but the cluster failed"))
             }
+            End::Command(_)
+                if command.zip(max_wait).is_some_and(|(it, limit)| it.longest_silence_ms > millis(limit)) =>
+            {
+                (NOT_IN_TIME, format!("the command failed {when}: it stayed on a silent connection beyond --max-wait"))
+            }
             End::Command(_) if is_inconclusive => {
                 (NOT_IN_TIME, format!("the command passed {when}, but the check of the cluster could not finish"))
             }
-            End::Command(_) if faults.is_empty() => (0, format!("nothing was tested: the command ended {when}")),
+            End::Command(_) if faults.is_empty() => {
+                (NOT_IN_TIME, format!("nothing was tested: the command ended {when}"))
+            }
+            End::Command(_) if command.is_some_and(|it| !it.tested) => (
+                NOT_IN_TIME,
+                "nothing was tested: the command had no connection to BROKY_SERVER during the faults".to_owned(),
+            ),
             End::Command(_) => (0, format!("the command passed {when}")),
             End::Timeout => (NOT_IN_TIME, format!("the command did not end within --timeout, and was stopped {when}")),
             End::Signal(ending) => (code_after(*ending), format!("interrupted {when}")),
@@ -88,6 +111,7 @@ impl Report {
             untested: plan.kinds.iter().copied().filter(|kind| faults.iter().all(|it| it.kind != *kind)).collect(),
             faults,
             cluster,
+            command,
             has_cluster_failed: has_load_failed
                 || matches!(end, End::Failure(_))
                 || is_inconclusive && matches!(end, End::Command(_)),
@@ -99,8 +123,12 @@ impl Report {
     pub(super) fn conclude(&self) -> anyhow::Result<()> {
         if let Some(cluster) = &self.cluster {
             say!("broky's own messages, beside those of the command:");
-            cluster.to_string().lines().for_each(|line| say!("  {}", line.trim_start_matches("verdict: ")));
+            cluster
+                .to_string()
+                .lines()
+                .for_each(|line| say!("  {}", line.trim_start_matches("verdict: ").trim_start_matches("passed: ")));
         }
+        self.command.iter().for_each(|command| self.describe(command));
         if !self.untested.is_empty() {
             let kinds: Vec<_> = self.untested.iter().map(Kind::to_string).collect();
             say!("the run was too short for these faults: {}", kinds.join(", "));
@@ -111,6 +139,20 @@ impl Report {
             say!("broky: {}", self.verdict);
         }
         if self.exit_code == 0 { Ok(()) } else { Err(fail(self.exit_code, &self.verdict)) }
+    }
+
+    fn describe(&self, Summary { connections, longest_silence_ms, longest_silence_fault, .. }: &Summary) {
+        let met = self.faults.iter().filter(|fault| fault.connections > 0).count();
+        say!("the command opened {connections} connections, and {met} of {} faults met open ones", self.faults.len());
+        let silence = Duration::from_millis(*longest_silence_ms);
+        if !silence.is_zero() {
+            let advice =
+                if silence > PROMISED_WAIT { "; a shorter deadline or keep-alive would end it sooner" } else { "" };
+            say!(
+                "  longest silence without a reaction: {}, in fault {longest_silence_fault}{advice}",
+                show_time(silence)
+            );
+        }
     }
 }
 

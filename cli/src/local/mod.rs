@@ -4,8 +4,8 @@
 //! `kill -9`, the pipe is closed and the node stops (`serve --stop-with-stdin`). A node keeps its addresses over
 //! restarts.
 //!
-//! With a fault proxy, the proxy listens at each node's advertised peer address, and the node at another loopback
-//! address. Clients always reach the nodes directly.
+//! With a fault proxy, the proxy listens at each node's advertised addresses, and the node at another loopback
+//! address.
 
 mod log;
 pub(crate) mod watch;
@@ -42,7 +42,7 @@ pub(crate) struct Setup {
     pub(crate) nodes: usize,
     /// Worker threads of each node.
     pub(crate) workers: u16,
-    /// Whether the links between the nodes pass through a fault proxy.
+    /// Whether the connections of nodes and clients pass through a fault proxy.
     pub(crate) has_proxy: bool,
     /// A variable by which a guard finds the nodes. A paused node cannot notice the end of its stdin.
     pub(crate) mark: Option<String>,
@@ -103,7 +103,11 @@ impl Nodes {
             join.push(peer.to_string());
             if let Some(proxy) = &proxy {
                 peer.set_ip(Proxy::address_of(at));
-                proxy.add_node(Place { advertised: client.ip(), client, peer });
+                proxy.add_node(Place {
+                    advertised: client.ip(),
+                    client: SocketAddr::new(peer.ip(), client.port()),
+                    peer,
+                });
             }
             let log = Log::new().context("cannot make a temporary file for a node's log").or_exit(CONFIG)?;
             nodes.push(LocalNode { name: format!("n{}", at + 1), client, peer, admin, log, process: None });
@@ -252,7 +256,8 @@ impl LocalNode {
         command.envs(setup.mark.iter().map(|mark| (mark, "1")));
         command.args(["serve", "--stop-with-stdin", "--name", &self.name, "--join", join]);
         command.args(["--expect", &setup.nodes.to_string(), "--advertise", &self.client.ip().to_string()]);
-        command.args(["--listen", &self.client.to_string(), "--peer-listen", &self.peer.to_string()]);
+        let listen = SocketAddr::new(self.peer.ip(), self.client.port());
+        command.args(["--listen", &listen.to_string(), "--peer-listen", &self.peer.to_string()]);
         command.args(["--admin-listen", &self.admin, "--memory", &format!("{MEMORY_MIB}MiB")]);
         command.args(["--workers", &setup.workers.to_string()]);
         // In its own process group, a node does not get the Ctrl-C of the terminal.

@@ -101,6 +101,10 @@ impl Load {
         Ok(Self { run, tasks, ended: None })
     }
 
+    pub(crate) fn client(&self) -> &Client {
+        &self.run.client
+    }
+
     /// Waits until a task ends. Before [`Load::finish`], only a failure does that, such as a removed permission.
     pub(super) async fn ended(&mut self) {
         if self.ended.is_none() {

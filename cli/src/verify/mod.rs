@@ -32,7 +32,7 @@ use broky_shell::stdio::print;
 pub(crate) use self::load::Load;
 use self::timeline::Events;
 pub(crate) use self::timeline::Timeline;
-pub(crate) use self::verdict::{Counts, Outcome, Verdict};
+pub(crate) use self::verdict::{Counts, Outcome, PROMISED_WAIT, Verdict};
 
 #[derive(serde::Serialize)]
 struct Report<'a> {
@@ -62,6 +62,7 @@ pub(crate) fn run(args: &VerifyArgs) -> anyhow::Result<()> {
             verdict = load.finish() => (verdict, false),
             _ = signals.next() => (load.give_up("a signal ended the last check"), true),
         };
+        let verdict = verdict.with_wait_limit(args.max_wait);
         let text = match args.json {
             true => serde_json::to_string(&Report { verdict: &verdict, events: timeline.events() })? + "\n",
             false => verdict.to_string(),
@@ -74,6 +75,6 @@ pub(crate) fn run(args: &VerifyArgs) -> anyhow::Result<()> {
     })
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

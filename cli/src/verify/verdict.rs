@@ -9,12 +9,17 @@ use serde::Serialize;
 
 use super::timeline::show_time;
 
+/// After the failure of one node, a client library continues within this time.
+pub(crate) const PROMISED_WAIT: Duration = Duration::from_secs(5);
+
 /// The result of a run. `Display` writes whole lines.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Verdict {
     pub(crate) result: Outcome,
     /// Why the check is incomplete.
     incomplete: Option<String>,
+    /// Whether a wait has exceeded `--max-wait`.
+    waited_too_long: bool,
     #[serde(flatten)]
     counts: Counts,
 }
@@ -61,7 +66,16 @@ impl Verdict {
             (false, Some(_)) => Outcome::Inconclusive,
             (false, None) => Outcome::Passed,
         };
-        Self { result, incomplete, counts }
+        Self { result, incomplete, waited_too_long: false, counts }
+    }
+
+    pub(crate) fn with_wait_limit(self, limit: Option<Duration>) -> Self {
+        let waited_too_long = limit.is_some_and(|limit| self.longest_wait() > limit);
+        Self { result: if waited_too_long { Outcome::Failed } else { self.result }, waited_too_long, ..self }
+    }
+
+    fn longest_wait(&self) -> Duration {
+        Duration::from_millis(self.counts.longest_push_wait_ms.max(self.counts.longest_delivery_wait_ms))
     }
 
     /// An error with an exit code, unless the run has passed.
@@ -84,12 +98,17 @@ impl fmt::Display for Verdict {
         let push = show_time(Duration::from_millis(self.counts.longest_push_wait_ms));
         let delivery = show_time(Duration::from_millis(self.counts.longest_delivery_wait_ms));
         writeln!(f, "longest wait: {push} for an acknowledgement, {delivery} for a delivery")?;
+        if self.longest_wait() > PROMISED_WAIT {
+            writeln!(f, "that exceeds the {} that broky promises when one node fails", show_time(PROMISED_WAIT))?;
+        }
+        let mut faults = self.counts.faults();
+        faults.extend(self.waited_too_long.then(|| "a wait exceeded --max-wait".to_owned()));
         if let Some(reason) = &self.incomplete {
             writeln!(f, "the check is incomplete, with {unchecked} messages unchecked: {}", printable(reason))?;
         }
         match self.result {
             Outcome::Passed => writeln!(f, "verdict: passed: nothing lost, nothing repeated, order kept"),
-            Outcome::Failed => writeln!(f, "verdict: FAILED: {}", self.counts.faults().join("; ")),
+            Outcome::Failed => writeln!(f, "verdict: FAILED: {}", faults.join("; ")),
             Outcome::Inconclusive => writeln!(f, "verdict: INCONCLUSIVE: acknowledged messages may or may not be kept"),
         }
     }

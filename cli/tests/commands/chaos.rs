@@ -26,7 +26,9 @@ fn careful_program_passes_through_the_faults_of_its_seed() {
     let _turn = take_turn();
     let folder = folder("chaos");
     let script = r#""$0" push orders && "$0" sub '*' --from earliest --count 8"#;
-    let mut chaos = Process::start(chaos("--seed 3 --hold 100ms --json report", script).current_dir(&folder));
+    let mut chaos = Process::start(
+        chaos("--seed 3 --faults kill,pause,cut,restart --hold 100ms --json report", script).current_dir(&folder),
+    );
     let mut pushed = String::new();
     for (number, fault) in (1..).zip(["cut n1", "pause n2", "kill n3", "restart n3"]) {
         for line in [format!("fault {number}: {fault}"), format!("fault {number} is healed")] {
@@ -64,10 +66,18 @@ fn variables_of_another_cluster_reach_neither_nodes_nor_command() {
     let _turn = take_turn();
     let mut chaos = chaos("", r#"echo "$BROKY_TOKEN$BROKY_TLS_CA$BROKY_TOKEN_FILE$BROKY_SERVER""#);
     let names = ["BROKY_TOKEN", "BROKY_TLS_CA", "BROKY_TOKEN_FILE", "BROKY_SERVER", "BROKY_ACCESS", "BROKY_TLS"];
-    let ended = Process::start(chaos.envs(names.map(|name| (name, "/no/such/file")))).wait().with_code(0);
+    let ended = Process::start(chaos.envs(names.map(|name| (name, "/no/such/file")))).wait().with_code(75);
     assert!(ended.stdout.starts_with(b"127.0.0.1:"), "{ended:?}");
     // On a starved host, a fault can come before the shell has ended.
     assert_ne!(ended.stderr.contains("before the first fault"), ended.stderr.contains("fault 1:"), "{}", ended.stderr);
+}
+
+#[test]
+fn command_that_never_connects_has_tested_nothing() {
+    let _turn = take_turn();
+    let chaos = Process::start(&mut chaos("--faults restart", "read -r _"));
+    chaos.until_said("fault 1 is healed");
+    chaos.finish(b"\n").with_code(75).saying("nothing was tested: the command had no connection");
 }
 
 #[test]

@@ -55,6 +55,17 @@ fn run_passes_through_a_kill_and_names_the_node() {
 }
 
 #[test]
+fn wait_above_the_limit_fails_the_run() {
+    let node = ServedNode::start_with(&["--vbuckets", "16"]);
+    let verify = start(&node, &["--max-wait", "500ms"]);
+    node.process.signal(Signal::STOP);
+    until_says(&verify, "pushes wait");
+    node.process.signal(Signal::CONT);
+    let verdict = verdict(verify, 1);
+    assert!(verdict["waited_too_long"] == true && verdict["lost"] == 0, "{verdict}");
+}
+
+#[test]
 fn restart_of_all_nodes_is_a_reported_loss() {
     let specs = founders(&["a", "b", "c"], &[]);
     let cluster = Cluster::start_from(&specs, ServedNode::spawn);

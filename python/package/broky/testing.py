@@ -144,22 +144,31 @@ class Chaos:
 
     def __exit__(self, raised: object, *_: object) -> None:
         self._stop()
-        if self._process.returncode and raised is None:
+        if self._process.returncode and self.timeline and "nothing was tested" in self.timeline[-1]:
+            sys.stderr.write("broky: let the block use the cluster until `faults_healed` rises\n")
+        elif self._process.returncode and raised is None:
             raise self._failure()
 
     @property
     def faults_healed(self) -> int:
-        """The number of faults that are over. Raises `ConnectError` after a failure of `broky chaos`, so a loop on it ends."""
+        """The number of faults that are over. Without `--faults`, only those of nodes count.
+
+        Raises `ConnectError` after a failure of `broky chaos`, so a loop on it ends.
+        """
         if self._process.poll():
             raise self._failure()
         return self._healed
 
     def _read_timeline(self) -> None:
+        is_chosen = any(flag.startswith("--faults") for flag in self._command)
+        counts = True
         for line in cast("IO[str]", self._process.stderr):
             self.timeline.append(line.rstrip())
             sys.stderr.write(line)
-            if healed := re.search(r"fault (\d+) is healed", line):
-                self._healed = int(healed[1])
+            if begun := re.search(r"fault \d+: (\w+)", line):
+                counts = is_chosen or begun[1] in ("kill", "pause", "cut", "restart")
+            if counts and re.search(r"fault \d+ is healed", line):
+                self._healed += 1
 
     def _stop(self) -> None:
         with self._process:
