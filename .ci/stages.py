@@ -65,6 +65,7 @@ SHORT_CHAOS = f"{CHAOS} --binary {BROKY} --minutes 0.25"
 OWN_CGROUP = "$([ ! -e /sys/fs/cgroup/cgroup.controllers ] || [ ! -d /run/systemd/system ] || echo systemd-run --scope -p Delegate=yes)"
 # Clippy checks each crate while it is compiled. A separate `cargo clippy` would check all crates a second time.
 CLIPPY = {"RUSTC_WORKSPACE_WRAPPER": str(ROOT / ".ci/clippy-rustc"), "CARGO_INCREMENTAL": "0"}
+WAITS_TOOLS = ("linux", "root", "network-lab", "clients", "languages", "grpc-go", "nginx", "haproxy")
 HOURS = 12 * 60
 
 COMPUTES, WAITS, STRAINS, MEASURES = Load
@@ -165,6 +166,14 @@ TABLE = [
     Stage("feeds", GATE, WAITS, "grpcurl, and the manual's gRPC programs in three languages through kills and freezes",
           f"scripts/check feeds --binary {BROKY}", needs=("build-release", "build-go", "clippy"),
           tools=("linux", "clients", "languages", "grpcurl", "grpc-go")),
+    Stage("waits", GATE, STRAINS, "each kind of client leaves a node that is cut off, and reads from a lone survivor",
+          f"scripts/check waits --binary {BROKY} --wheel {WHEEL}/*.whl --quick direct haproxy survivor",
+          needs=("build-release", "build-wheel", "build-go"), tools=WAITS_TOOLS),
+    Stage("mistakes", GATE, WAITS, "broky chaos exposes wrong programs, and passes the correct one",
+          f"scripts/check mistakes --binary {BROKY} --seeds 1 --seconds 30 no-retry-key no-token one-address no-deadline correct",
+          needs=("build-release",), tools=("linux", "clients")),
+    Stage("mistakes-all", LONG, STRAINS, "the same with ten seeds, with gaps, and with a limit for waits",
+          f"scripts/check mistakes --binary {BROKY}", needs=("build-release",), tools=("linux", "clients")),
     Stage("openapi", LONG, WAITS, "schemathesis with the OpenAPI document; streams in requests and httpx",
           f"scripts/check openapi --binary {BROKY}", needs=("build-release",), tools=("linux", "openapi")),
     Stage("bench-modes", LONG, STRAINS, "each mode of the benchmark by the brokers' counts, and bad peers",
@@ -248,7 +257,7 @@ TABLE = [
     Stage("control-sim", GATE, COMPUTES, "the simulation of the control plane finds each of its planted bugs, and five seeds pass", """
           for pair in trust-survivors:firewall same-numbers:two-founders name-proves-end:namesakes follow-unasked:stale-founder \
                   join-any-caller:staging keep-reverted-log:old-folder inherit-across-split:saved-side keep-low-numbers:false-word \
-                  follow-own-clock:wrong-clock discard-old-save:last-machine; do
+                  follow-own-clock:wrong-clock discard-old-save:last-machine trust-any-peer:minority; do
               target/debug/control-sim --plant "${pair%:*}" --case "${pair#*:}" --seeds 10
           done
           target/debug/control-sim --seeds 5""", needs=("clippy",)),
@@ -286,6 +295,10 @@ TABLE = [
           tools=("faketime",)),
     Stage("freezes", LONG, MEASURES, "the packages for TypeScript and Go leave a frozen node within seconds",
           f"scripts/check clients --binary {BROKY} --timed freezes", needs=("build-release", "build-go"), tools=("linux", "languages")),
+    Stage("waits-all", LONG, MEASURES, "the waits of each client in cuts and freezes, also behind proxies and for the last release", f"""
+          scripts/check waits --binary {BROKY} --wheel {WHEEL}/*.whl
+          scripts/check waits --binary {BROKY} --wheel {OLD_WHEEL}/*.whl --release last --old {OLD} --quick direct""",
+          needs=("build-release", "build-wheel", "build-go", "build-old", "build-old-wheel"), tools=(*WAITS_TOOLS, "history")),
     Stage("upgrade-workers", LONG, STRAINS, "the last release's workers, Celery and Channels beside today's, through an upgrade",
           f"scripts/check upgrade-workers --binary {BROKY} --wheel {WHEEL}/*.whl --old {OLD} --old-wheel {OLD_WHEEL}/*.whl",
           needs=("build-release", "build-wheel", "build-old", "build-old-wheel", "build-go"),
@@ -370,7 +383,7 @@ TABLE = [
           digest() { scripts/control-sim --from "$SEED" --seeds 10 | sed 's/.*digest//'; }
           test "$(digest)" = "$(digest)"
           for bug in trust-survivors same-numbers name-proves-end follow-unasked join-any-caller keep-reverted-log \
-                  inherit-across-split keep-low-numbers follow-own-clock discard-old-save; do
+                  inherit-across-split keep-low-numbers follow-own-clock discard-old-save trust-any-peer; do
               scripts/control-sim --from "$SEED" --plant $bug --seeds 1000
           done
           scripts/control-sim --from "$SEED" --cpu-minutes ${MINUTES:-30}""", minutes_max=HOURS),

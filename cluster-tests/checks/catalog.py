@@ -41,6 +41,8 @@ CHECKS = {
     "recipes": "manual/recipes.py",
     "mqtt": "mqtt/check.py",
     "links": "network/links.py",
+    "mistakes": "interop/mistakes.py",
+    "waits": "network/waits.py",
     "networks": "network/networks.py",
     "alerts": "packaging/alerts.py",
     "compose": "packaging/compose.py",

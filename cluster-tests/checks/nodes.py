@@ -333,6 +333,10 @@ class Processes:
         """The nodes that have been set aside at any time."""
         return [log.stem for log in self.folder.glob("*.log") if b"keeps stalling, and is set aside" in log.read_bytes()]
 
+    def were_cut_off(self) -> list[str]:
+        """The nodes that have sent their clients away at any time."""
+        return sorted(log.stem for log in self.folder.glob("*.log") if b"is cut off from the majority" in log.read_bytes())
+
     def free_address(self) -> str:
         self.ports.append(OWN_PORTS.claim())
         return f"127.0.0.1:{self.ports[-1]}"

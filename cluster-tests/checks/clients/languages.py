@@ -49,17 +49,17 @@ def drivers_of(source: Path) -> Path:
     return folder if folder.exists() else source / "scripts" / "check" / "drivers"
 
 
-def install_typescript(folder: Path, source: Path = ROOT) -> list[str]:
+def install_typescript(folder: Path, source: Path = ROOT, driver: Path | None = None) -> list[str]:
     """Makes a project with the package of a checkout or a release. Returns the command of its driver."""
     folder.mkdir()
     install_package(folder, source)
-    return [need_tool("node", "nodejs"), str(shutil.copy(drivers_of(source) / "driver.mjs", folder))]
+    return [need_tool("node", "nodejs"), str(shutil.copy(driver or drivers_of(source) / "driver.mjs", folder))]
 
 
-def install_go(folder: Path, source: Path = ROOT) -> list[str]:
+def install_go(folder: Path, source: Path = ROOT, driver: Path | None = None) -> list[str]:
     """Makes a module that uses the package of a checkout or a release. Returns the command of its driver."""
     folder.mkdir()
-    shutil.copy(drivers_of(source) / "driver.go", folder)
+    shutil.copy(driver or drivers_of(source) / "driver.go", folder)
     run(folder, "go", "mod", "init", "driver")
     run(folder, "go", "mod", "edit", "-require=broky@v0.0.0", f"-replace=broky={source / 'clients/go'}")
     run(folder, "go", "build", "-ldflags=-s -w", ".")

@@ -106,4 +106,5 @@ def check(cluster: Starved) -> None:
     cluster.feed()
     seconds = cluster.wait_for("the time limits shrink", lambda: has_usual_limits(leader))
     assert not cluster.were_aside(), f"all nodes were starved, but {cluster.were_aside()} stepped aside"
+    assert not cluster.were_cut_off(), f"all nodes were starved, but {cluster.were_cut_off()} sent their clients away"
     print(f"{producer.lines} messages arrived once and in order; the limits shrank after {seconds:.0f} s")

@@ -21,6 +21,7 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
+from checks.interop.channels import check_expired_deadlines, check_full_connection, check_stalling_node
 from checks.nodes import Cluster, stop_at_once
 from checks.script import ROOT, code_blocks, need_binary, need_package, need_tool, new_parser, side_by_side
 from checks.traffic import expect_once_and_in_order
@@ -48,6 +49,9 @@ def main() -> None:
             "grpcurl": partial(check_grpcurl, arguments.binary),
             "failovers": partial(check_failovers, arguments.binary, folder, programs),
             "kept keys": partial(check_kept_keys, arguments.binary),
+            "full connection": partial(check_full_connection, arguments.binary),
+            "expired deadlines": partial(check_expired_deadlines, arguments.binary),
+            "stalling node": partial(check_stalling_node, arguments.binary),
         })
 
 
@@ -57,8 +61,8 @@ def prepare_python(folder: Path) -> list[str]:
     return [sys.executable, "feed.py"]
 
 
-def prepare_go(folder: Path) -> list[str]:
-    shutil.copy(ROOT / "examples/grpc/feed.go", folder)
+def prepare_go(folder: Path, source: Path = ROOT) -> list[str]:
+    shutil.copy(source / "examples/grpc/feed.go", folder)
     protoc = [sys.executable, "-m", "grpc_tools.protoc", "-I", "."]
     subprocess.run([*protoc, "--go_out=.", "--go-grpc_out=.", "pubsub.proto"], cwd=folder, check=True)
     variables = {**os.environ, "GO111MODULE": "off", "GOPATH": f"{folder.parents[1]}:/usr/share/gocode",

@@ -48,13 +48,16 @@ class Lab(Processes):
         self.has_offload = has_offload
         self.namespaces: list[str] = []  # the path of each host's namespace
         self.nodes: dict[int, LabNode] = {}  # by host
+        self.isolated: set[str] = set()  # the nodes that may send their clients away
         self.mutex = threading.Lock()  # of a command to the delay line
         self.delay_line: subprocess.Popen[bytes]
 
     def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
         aside = self.were_aside()
+        wrong = set(self.were_cut_off()) - self.isolated
         super().__exit__(failure)
         assert failure or not aside, f"only the network was bad, but {aside} stepped aside"
+        assert failure or not wrong, f"{wrong} had a majority, but sent their clients away"
 
     def start(self, seconds: float = 60) -> None:
         program = self.folder / "delayline"
@@ -90,8 +93,12 @@ class Lab(Processes):
             self.tell(f"delay {source} {target} {ms / 2}")
 
     def cut(self, these: Iterable[int], those: Sequence[int]) -> None:
-        for source, target in both_ways(these, those):
+        ways = both_ways(these, those)
+        for source, target in ways:
             self.tell(f"cut {source} {target}")
+        for host, node in self.nodes.items():
+            if 2 * sum((host, other) in ways for other in self.nodes) >= len(self.nodes):
+                self.isolated.add(node.name)
 
     def limit(self, hosts: Iterable[int], mbit: float) -> None:
         """Gives the links of these hosts a rate. 0 is unlimited."""

@@ -1,0 +1,64 @@
+"""Checks that `broky chaos` exposes wrong programs, and passes the correct one.
+
+    scripts/check mistakes [--binary target/release/broky] [--seeds 10] [--seconds 60] [PART ...]
+
+Each program runs with the default faults. Only the parts about gaps choose theirs. Needs the Python package grpcio-tools.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
+
+from checks.clients.languages import DRIVERS
+from checks.interop.feeds import prepare_python
+from checks.nodes import Processes
+from checks.script import ROOT, choose, need_package, new_parser, side_by_side
+
+MISTAKES = ("no-retry-key", "no-reconnect", "no-token", "one-address", "no-deadline")
+EXPOSED = 3  # the program's exit code
+NOT_IN_TIME = 75
+# The runs mostly wait.
+RUNS = ThreadPoolExecutor(5)
+
+
+def main() -> None:
+    parser = new_parser(__doc__)
+    parser.add_argument("--seeds", type=int, default=10)
+    parser.add_argument("--seconds", type=int, default=60, help="of a program that meets no problem")
+    parser.add_argument("only", nargs="*", metavar="PART")
+    options = parser.parse_args()
+    need_package("grpcio-tools", "grpc_tools")
+    with Processes() as owner:
+        shutil.copytree(ROOT / "proto/broky/pubsub/v1", owner.folder, dirs_exist_ok=True)
+        shutil.copy(DRIVERS / "mistakes.py", owner.folder)
+        prepare_python(owner.folder)
+        check = partial(check_runs, owner, options.binary)
+        parts = {mistake: partial(check, options.seeds, EXPOSED, mistake, options.seconds) for mistake in MISTAKES}
+        parts["correct"] = partial(check, options.seeds, 0, "none", options.seconds)
+        parts["ignores-gaps"] = partial(check, options.seeds, EXPOSED, "ignores-gaps", options.seconds, "--faults", "gap")
+        parts["heeds-gaps"] = partial(check, 1, 0, "none", 10, "--faults", "gap")
+        parts["slow"] = partial(check, 1, NOT_IN_TIME, "none", 15, "--faults", "hang", "--hold", "1m", "--max-wait", "4s")
+        assert side_by_side(choose(dict(parts), options.only)), "a part has failed"
+
+
+def check_runs(owner: Processes, binary: str, seeds: int, code: int, mistake: str, seconds: int, *flags: str) -> str:
+    def run(seed: int) -> Any:
+        name = "_".join([mistake, str(seed), *flags])
+        with (owner.folder / f"{name}.log").open("wb") as log:
+            command = [binary, "chaos", "--seed", str(seed), "--json", f"{name}.json", *flags]
+            program = [sys.executable, "mistakes.py", mistake, str(seconds)]
+            owner.spawn([*command, "--", *program], cwd=owner.folder, stdin=subprocess.DEVNULL, stderr=log).wait()
+        return json.loads((owner.folder / f"{name}.json").read_text())
+
+    reports = list(RUNS.map(run, range(1, seeds + 1)))
+    others = [f"seed {it['seed']}: {it['verdict']}" for it in reports if it["exit_code"] != code or not it["faults"]]
+    assert len(others) <= (seeds // 10 if code else 0), f"expected the exit code {code}, but {others}"
+    assert code != NOT_IN_TIME or "--max-wait" in reports[0]["verdict"], reports[0]["verdict"]
+    silence = max(it["command"]["longest_silence_ms"] for it in reports) / 1000
+    return f"exit code {code} for {seeds - len(others)} of {seeds} seeds; the longest silence is {silence:.1f} s"
