@@ -73,6 +73,7 @@ fn resolve_split(world: &mut World) -> Result<bool, Violation> {
 }
 
 /// Stops the older of two processes with one name, when a status says that names must differ, or when it is in no cluster.
+/// A dead one does not start again.
 fn stop_namesakes(world: &mut World) {
     let complains = |process: &Process| process.status().waiting_for.is_some_and(|it| it.contains("names must differ"));
     let is_asked = world.processes().any(complains);
@@ -80,7 +81,7 @@ fn stop_namesakes(world: &mut World) {
         let name = &world.seats[at].config.name;
         let is_older =
             world.production().into_iter().any(|other| other > at && world.seats[other].config.name == *name);
-        if is_older && (is_asked || world.process(at).is_some_and(|process| process.me().is_none())) {
+        if is_older && (is_asked || world.process(at).is_none_or(|process| process.me().is_none())) {
             world.kill(at);
             world.seats[at].is_retired = true;
         }
