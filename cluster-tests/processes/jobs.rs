@@ -191,7 +191,7 @@ async fn cut_off_coordinator_uses_no_attempt() {
     let survivor = &cluster.nodes[coordinator(&cluster)];
     let others = || cluster.nodes.iter().filter(|node| node.address != survivor.address);
     let client = survivor.client().await;
-    let mut member = client.group("g", ["job"]).await.unwrap();
+    let mut member = client.group("workers", ["job"]).await.unwrap();
     push(&client, jobs(0..1)).await;
     let job = next(&mut member).await;
     others().for_each(|node| node.process.signal(Signal::STOP));

@@ -1,6 +1,6 @@
 //! Tests of readiness: `/readyz`, `broky status --ready` and gRPC health give one answer.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use broky_cluster_tests::grpc::{Call, Connection};
 use broky_cluster_tests::wire::{Wire, framed};
@@ -50,19 +50,33 @@ async fn client_port_answers_before_the_founding() {
 }
 
 #[tokio::test]
-async fn node_stays_ready_for_an_election_and_not_without_a_majority() {
+async fn node_is_not_ready_without_a_majority() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
     let (admin, clients) = (cluster.admin(0).to_owned(), cluster.nodes[0].address.clone());
     let mut connection = Connection::open(clients.parse().unwrap()).await;
     let mut watch = health(&mut connection, "Watch").await;
     assert_eq!(watch.next_bytes().await.unwrap(), SERVING[..]);
-    let killed = Instant::now();
     cluster.nodes.truncate(1);
     until("the node is not ready", || (!is_ok(&admin, "/readyz")).then_some(()));
-    assert!(killed.elapsed() > Duration::from_secs(4), "{:?}", killed.elapsed());
+    cluster.nodes[0].process.until_said("sends its clients away");
     assert_eq!(check(&clients).await, NOT_SERVING);
     assert_eq!(watch.next_bytes().await.unwrap(), NOT_SERVING[..]);
     run(&["status", "--ready", "--admin", &admin]).with_code(1);
+}
+
+#[test]
+fn node_stays_ready_for_an_election() {
+    let names = ["a", "b", "c"];
+    let mut cluster = Cluster::start(&names);
+    cluster.until_replicated();
+    let leader = |status: serde_json::Value| names.iter().position(|it| status["cluster"]["raft"]["leader"] == *it);
+    let former = until("a raft leader", || leader(cluster.status(0)));
+    until_ready(cluster.admin(usize::from(former == 0)));
+    drop(cluster.nodes.remove(former));
+    until("another raft leader", || {
+        assert!(is_ok(cluster.admin(0), "/readyz"));
+        leader(cluster.status(0)).filter(|at| *at != former)
+    });
 }
 
 #[test]
