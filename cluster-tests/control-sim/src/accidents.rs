@@ -392,13 +392,19 @@ pub(crate) fn restore_old_folder(world: &mut World, at: usize, meanwhile: &[usiz
         if let Some(generation) = generation.filter(|_| !lost.is_empty()) {
             world.ledger.forks.note_misled(generation);
         }
-        lost.iter().chain([&at]).for_each(|at| world.wipe(*at));
-        copy_folder(&copy, &folder);
-        world.say("a directory goes back");
-        restart(world, &[&[at], lost].concat())?;
-        settle(world)?;
+        return_to_copy(world, at, lost)?;
     }
     Ok(())
+}
+
+/// Restarts a node with the copy that [`restore_old_folder`] has made, and the nodes `lost` without their directories.
+pub(crate) fn return_to_copy(world: &mut World, at: usize, lost: &[usize]) -> Outcome {
+    let folder = world.seats[at].config.data_dir.clone().unwrap();
+    lost.iter().chain([&at]).for_each(|at| world.wipe(*at));
+    copy_folder(&folder.with_extension("copy"), &folder);
+    world.say("a directory goes back");
+    restart(world, &[&[at], lost].concat())?;
+    world.until(Duration::from_secs(15), World::is_whole).map(drop)
 }
 
 fn copy_folder(from: &Path, to: &Path) {

@@ -8,7 +8,7 @@ use broky_ring::member::Copies;
 use crate::Report;
 use crate::accidents::{
     change_sides, give_false_word, grow_unseen, install_staging, keep_stalling, lose, lose_machine,
-    replace_behind_a_cut, restart, restore_old_folder, stop_all_and_return,
+    replace_behind_a_cut, restart, restore_old_folder, return_to_copy, stop_all_and_return,
 };
 use crate::clients::{cut_for_long, dismissing};
 use crate::clocks::WallClocks;
@@ -214,7 +214,9 @@ fn majority_restarts_during_a_pause(world: &mut World) -> Outcome {
 }
 
 fn two_founders_have_one_ancestor(world: &mut World) -> Outcome {
-    restore_old_folder(world, 0, &[1, 2], &[1, 2])
+    restore_old_folder(world, 0, &[1, 2], &[1, 2])?;
+    // This founder has exactly the state of the previous one.
+    return_to_copy(world, 0, &[1, 2])
 }
 
 /// The first node has no `--join`, as after growing from one node. It restarts, and founds a second cluster.
