@@ -86,7 +86,7 @@ async fn judge(monitor: &Monitor) -> Option<Reach> {
     reach.is_cut_off(&map, &voters).then_some(reach)
 }
 
-/// Between two raft groups, the living nodes stand for the voters.
+/// Between two raft groups, the living nodes count as the voters.
 fn voters(monitor: &Monitor, map: &ClusterMap) -> Vec<Vec<Option<NodeId>>> {
     let names = monitor.groups.joined().map(|group| group.voter_names()).unwrap_or_default();
     if names.is_empty() {

@@ -1,4 +1,4 @@
-//! Ends a stream at a cut-off node, after the stream has had what the node can give.
+//! Ends a stream at a cut-off node, after the stream has had the node's messages.
 //!
 //! A stream that opens during the cut first stays quiet for a moment. When no node can serve, its client thus does not spin.
 
