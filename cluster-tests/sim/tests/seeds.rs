@@ -132,6 +132,11 @@ fn learner_of_an_earlier_group_refounds_above_the_maps_that_it_has_heard() {
     assert_eq!(sim::run(&Options::of(72_001_659), How::default()).failure, None);
 }
 
+#[test]
+fn slow_replay_gets_the_gap_of_a_recovery_with_an_empty_log() {
+    assert_eq!(sim::run(&Options::of(920_002_914), How::default()).failure, None);
+}
+
 /// Three nodes without faults, whose producers push more than their narrow links carry. `settings` changes options.
 #[cfg(test)]
 fn overload(settings: &str) -> Coverage {

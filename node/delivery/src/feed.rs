@@ -288,7 +288,11 @@ impl Feed {
         };
         let mut starts = VBucketMap::new(self.vbuckets, |vbucket| {
             let view = self.view(vbucket);
-            if is_history(vbucket) { view.log().start_from(next) } else { view.seen().start_from(next) }
+            match resuming.filter(|_| is_history(vbucket)) {
+                // An empty log moves its start past a later hole, which the reader has yet to learn of.
+                Some(resuming) => view.log().start_from(next).min(*resuming.history_ends.at(vbucket)),
+                None => view.seen().start_from(next),
+            }
         });
         for gap in self.blocks.gaps(next).filter(|gap| counts(gap)) {
             let vbucket = vbucket_of(gap);

@@ -61,6 +61,8 @@ pub(crate) struct Resuming {
     pub(crate) to: Option<VBucketMap<Offset>>,
     /// The first block after the subscription was opened. All earlier blocks are its history.
     opened_at: BlockSeq,
+    /// By vbucket: the offset at which the blocks and gap notes from `opened_at` on continue.
+    pub(crate) history_ends: VBucketMap<Offset>,
     /// By vbucket: the block at which this node began its current copy of the vbucket's log. The subscription ignores
     /// the vbucket's messages in earlier blocks, which may belong to a discarded copy.
     ///
@@ -85,7 +87,8 @@ impl Resuming {
     /// `until`.
     pub(crate) fn new(feed: &Feed, from: VBucketMap<Offset>, to: Option<VBucketMap<Offset>>, until: BlockSeq) -> Self {
         let since = feed.per_vbucket(|view| if view.is_relayed() { AWAITED } else { view.since });
-        Self { from, to, opened_at: feed.tail(), since, until }
+        let history_ends = feed.per_vbucket(|view| view.seen().end());
+        Self { from, to, opened_at: feed.tail(), history_ends, since, until }
     }
 
     pub(crate) fn start_of(&self, vbucket: VBucketId) -> Offset {

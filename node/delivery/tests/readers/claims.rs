@@ -1,11 +1,11 @@
 //! Tests of the guarantees that readers get.
 
 use broky_delivery::Poll;
-use broky_proto::id::{ClusterId, MapVersion};
+use broky_proto::id::{ClusterId, MapVersion, Offset};
 use broky_proto::v1::{self, ErrorCode, GapReason, start::Start};
 use bytes::Bytes;
 
-use crate::feed::{CLUSTER, Feed, earliest, live, resume};
+use crate::feed::{CLUSTER, Feed, Received, VBUCKET, earliest, live, resume};
 
 #[test]
 fn match_all_beside_a_system_pattern_gets_both() {
@@ -49,6 +49,21 @@ fn reader_that_stands_still_has_missed_what_was_evicted() {
     assert_eq!(feed.read_all(reader), [4, 5]);
     assert_eq!(feed.delivery.overtaken_messages(reader), 0);
     assert_eq!(feed.delivery.progress(reader).unwrap().missed_messages, 4);
+}
+
+#[test]
+fn overtaken_replay_learns_of_a_later_hole_in_an_empty_log() {
+    let mut feed = Feed::new(0);
+    // The reader has this block as its history, although the log is empty.
+    feed.block(&["a"]);
+    feed.skip_to(1);
+    let reader = feed.open(&["*"], earliest(), 0);
+    feed.fall_behind();
+    feed.delivery.add_hole(VBUCKET, Offset(9));
+    feed.lose_until(9);
+    feed.delivery.enter_sync(VBUCKET, &mut Vec::new());
+    feed.evict(3);
+    assert_eq!(feed.read_all_received(reader), [Received::Gap(1, 9)]);
 }
 
 #[test]
