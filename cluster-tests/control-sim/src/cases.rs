@@ -40,6 +40,11 @@ pub const ALL: &[Case] = &[
         script: majority_restarts_during_a_pause,
     },
     Case { name: "two-founders", shape: with_folders, script: two_founders_have_one_ancestor },
+    Case {
+        name: "consent-stop",
+        shape: || Shape { has_folders: true, ..Shape::plain(5) },
+        script: survivor_stops_before_it_has_joined,
+    },
     Case { name: "stale-founder", shape: three, script: |world| grow_unseen(world, 0, &[1, 2]) },
     Case {
         name: "old-folder",
@@ -217,6 +222,21 @@ fn two_founders_have_one_ancestor(world: &mut World) -> Outcome {
     restore_old_folder(world, 0, &[1, 2], &[1, 2])?;
     // This founder has exactly the state of the previous one.
     return_to_copy(world, 0, &[1, 2])
+}
+
+/// The survivor stops once when it has only consented, and once when it has followed.
+fn survivor_stops_before_it_has_joined(world: &mut World) -> Outcome {
+    for message in ["founding", "the cluster continues in another generation"] {
+        world.pass(seconds(3))?;
+        lose(world, &[2, 3, 4])?;
+        let survivor = world.until_logged(seconds(20), &["a survivor founds the next generation"])?.unwrap();
+        world.until_logged(seconds(5), &[message])?;
+        world.stop_and_save(survivor);
+        world.pass(seconds(3))?;
+        world.start(survivor)?;
+        await_whole(world)?;
+    }
+    Ok(())
 }
 
 /// The first node has no `--join`, as after growing from one node. It restarts, and founds a second cluster.
@@ -439,6 +459,7 @@ mod tests {
         cluster_returns_when_its_founder_was_cut_off: "founder-cut-off",
         restarted_majority_waits_for_a_silent_survivor: "silent-survivor",
         two_founders_with_one_ancestor_use_different_numbers: "two-founders",
+        consent_outlasts_a_planned_stop: "consent-stop",
         node_that_a_founder_does_not_know_keeps_its_copies: "stale-founder",
         directory_that_goes_back_harms_no_leader: "old-folder",
         second_cluster_of_a_first_node_is_a_split: "first-node",

@@ -44,7 +44,7 @@ pub struct Survivor<Id, Last> {
 }
 
 /// A node's name, and its published peer address.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Place {
     /// The name.
     pub name: String,

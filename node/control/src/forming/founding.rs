@@ -198,6 +198,7 @@ impl Forming {
         }
         self.note_consent(request, founding);
         self.groups.leave().await;
+        self.succession.store().await;
         Ok(())
     }
 

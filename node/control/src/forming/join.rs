@@ -216,8 +216,8 @@ impl Forming {
                 self.handle_group_error(&error).await;
                 return None;
             }
-            self.succession.clear();
         }
+        self.succession.clear().await;
         self.node.enter(&Arc::new(map));
         self.gossip.handle_clocks(answer.clocks.as_ref());
         let overruled = settings::overruled(&self.config, &self.node.map());

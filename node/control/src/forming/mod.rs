@@ -69,7 +69,7 @@ impl Forming {
     ) -> Self {
         Self {
             search: Search::default(),
-            succession: Succession::new(node.watch_map()),
+            succession: Succession::new(node.watch_map(), config.data_dir.as_deref()),
             split: Split::default(),
             rivals: Mutex::default(),
             abandoned: Mutex::default(),

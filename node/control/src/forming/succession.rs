@@ -1,17 +1,25 @@
 //! A process's facts about the end of its generation: the founders that have asked it, the nodes that a founder awaits, and
 //! the operator's word on those. All of it ends when the process is in a working raft group again.
+//!
+//! Until then, its control log names the former generation. So the consents are also in a file, for the node's next process.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use broky_ring::generation::{Founding, GenerationId};
+use broky_ring::generation::{Ancestry, Founding, GenerationId};
 use broky_ring::majority::Place;
 use broky_ring::map::ClusterMap;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tokio::sync::{Notify, watch};
 
+use crate::host::aside;
+use crate::raft::store::{read_value, write_value};
 use crate::sync::lock;
 
+/// The file in the data directory that holds [`Stored`].
+const FILE: &str = "control.consents";
 /// A process remembers this many consents. A founder that fails asks again, for another generation.
 const CONSENTS_MAX: usize = 16;
 
@@ -29,6 +37,7 @@ pub enum GoneRefusal {
 pub(crate) struct Succession {
     map: watch::Receiver<Arc<ClusterMap>>,
     facts: Mutex<Facts>,
+    file: Option<PathBuf>,
     /// Wakes [`super::watch`].
     pub(crate) changed: Notify,
 }
@@ -38,14 +47,54 @@ struct Facts {
     generation: GenerationId,
     /// The foundings to which this process has consented, each with its founder.
     consents: VecDeque<(Founding, Place)>,
+    /// The later generation that the node's previous process has followed, without a control log of it.
+    followed: Option<Founding>,
     awaited: Vec<String>,
     gone: BTreeSet<String>,
 }
 
+/// A process's generation, and its consents to successors of it.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    ancestry: Ancestry,
+    consents: VecDeque<(Founding, Place)>,
+}
+
+impl Facts {
+    /// The facts that the previous process has left for a control log of `generation`. Deletes a file that is about another one.
+    fn load(file: &Path, generation: GenerationId) -> Self {
+        let Some(stored) = read_value::<Stored>(file).filter(|stored| stored.ancestry.contains(generation)) else {
+            // Usually there is no such file.
+            let _ = std::fs::remove_file(file);
+            return Self::default();
+        };
+        let followed = Some(stored.ancestry.newest()).filter(|founding| founding.id != generation);
+        Self { generation, consents: stored.consents, followed, ..Self::default() }
+    }
+}
+
 impl Succession {
-    /// `map` is that of this process.
-    pub(crate) fn new(map: watch::Receiver<Arc<ClusterMap>>) -> Self {
-        Self { map, facts: Mutex::default(), changed: Notify::new() }
+    /// `map` is that of this process, and has the generation of the control log in `data_dir`.
+    pub(crate) fn new(map: watch::Receiver<Arc<ClusterMap>>, data_dir: Option<&Path>) -> Self {
+        let file = data_dir.map(|directory| directory.join(FILE));
+        let generation = map.borrow().ancestry().id();
+        let facts = file.as_deref().map(|file| Facts::load(file, generation)).unwrap_or_default();
+        Self { map, facts: Mutex::new(facts), file, changed: Notify::new() }
+    }
+
+    /// Stores the generation and the consents. A failure stops nothing: at worst, the next process reports a split.
+    /// The caller holds [`crate::raft::groups::Groups::changing`].
+    pub(super) async fn store(&self) {
+        let Some(file) = self.file.clone() else { return };
+        let ancestry = self.map.borrow().ancestry().clone();
+        let stored = Stored { ancestry, consents: self.facts().consents.clone() };
+        let replace = move || {
+            // An outdated consent must not stay.
+            write_value(&file, &stored).inspect_err(|_| drop(std::fs::remove_file(&file)))
+        };
+        if let Ok(Err(error)) = aside(replace).await {
+            tracing::warn!(%error, "the consent to the next generation is not stored");
+        }
     }
 
     /// The facts about the present generation. Those of an earlier one are dropped.
@@ -59,7 +108,8 @@ impl Succession {
     }
 
     pub(super) fn consents(&self) -> Vec<Founding> {
-        self.facts().consents.iter().map(|(founding, _)| *founding).collect()
+        let facts = self.facts();
+        facts.consents.iter().map(|(founding, _)| *founding).chain(facts.followed).collect()
     }
 
     /// The founders that have asked this process. Its map may lack them.
@@ -106,7 +156,12 @@ impl Succession {
         facts.gone.clear();
     }
 
-    pub(super) fn clear(&self) {
+    /// Forgets all facts, because this process has registered in its generation.
+    pub(super) async fn clear(&self) {
+        let has_consented = !self.consents().is_empty();
         *self.facts() = Facts::default();
+        if has_consented {
+            self.store().await;
+        }
     }
 }

@@ -201,6 +201,7 @@ impl Forming {
         }
         self.groups.leave().await;
         self.node.enter(&Arc::new(map));
+        self.succession.store().await;
         self.groups.search.notify_one();
     }
 

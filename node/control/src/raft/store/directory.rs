@@ -17,8 +17,11 @@ use std::fs::{File, TryLockError};
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
 use super::file::{RESERVE_BYTES, owned_bytes};
-use super::{StoreError, files};
+use super::{StoreError, files, seal, unseal};
 
 /// A process locks this file while it uses the data directory.
 const LOCK: &str = "control.lock";
@@ -114,6 +117,22 @@ impl DataDirectory {
         });
         written.map_err(|source| StoreError::Io { path: self.path.clone(), source })
     }
+}
+
+/// Replaces a small file that holds one value.
+pub(crate) fn write_value(path: &Path, value: &impl Serialize) -> Result<(), StoreError> {
+    let draft = Draft::new(path);
+    let written = File::create(&draft.path).and_then(|mut file| {
+        file.write_all(&seal(value))?;
+        file.sync_all()
+    });
+    written.map_err(|source| StoreError::Io { path: path.to_owned(), source })?;
+    draft.finish()
+}
+
+/// The value from [`write_value`]. `None` when the file is missing or damaged.
+pub(crate) fn read_value<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    unseal("a file", &std::fs::read(path).ok()?).ok()
 }
 
 /// A file that is written under a temporary name. Dropping this value deletes the temporary file.

@@ -37,7 +37,7 @@ use super::types::{GroupId, RaftId};
 use directory::Draft;
 use file::{Backend, DiskFile};
 
-pub(crate) use directory::{DataDirectory, ROOM_BYTES};
+pub(crate) use directory::{DataDirectory, ROOM_BYTES, read_value, write_value};
 pub(crate) use log::LogStore;
 pub(crate) use machine::{MachineStore, Replicated};
 #[cfg(test)]
