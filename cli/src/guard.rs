@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal};
 use tokio::time::Instant;
 
 /// How often to check whether the command's processes have ended.
-const CHECK_EVERY: Duration = Duration::from_millis(10);
+pub(crate) const CHECK_EVERY: Duration = Duration::from_millis(10);
 /// The longest time between SIGTERM and SIGKILL.
 pub(crate) const GRACE_MAX: Duration = Duration::from_secs(5);
 

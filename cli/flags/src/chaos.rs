@@ -18,7 +18,7 @@ pub struct ChaosArgs {
     /// The same seed gives the same faults in the same order. Default: random.
     #[arg(long, value_name = "S")]
     pub seed: Option<u64>,
-    /// The kinds of faults, separated by commas. Default: all that this system allows, except gap.
+    /// The kinds of faults, separated by commas. Default: all that this system allows, except gap and crash.
     #[arg(long, value_name = "KIND,..", value_enum, value_delimiter = ',')]
     pub faults: Vec<Kind>,
     /// How long a kill, pause or cut lasts. It lasts at least until the other nodes have taken over.
@@ -57,13 +57,15 @@ pub enum Kind {
     Block,
     /// Keep the command away, and evict the messages that it has not got. Needs Linux.
     Gap,
+    /// Kill the command with SIGKILL, and start it again. Its unsettled jobs are repeated. Needs Linux.
+    Crash,
 }
 
 impl Kind {
-    /// Whether the fault hits the connections of the command, and no node.
+    /// Whether the fault hits the command or its connections, and no node.
     #[must_use]
     pub fn is_aimed(self) -> bool {
-        matches!(self, Self::Drop | Self::Hang | Self::Block | Self::Gap)
+        matches!(self, Self::Drop | Self::Hang | Self::Block | Self::Gap | Self::Crash)
     }
 }
 
@@ -78,6 +80,7 @@ impl fmt::Display for Kind {
             Self::Hang => "hang",
             Self::Block => "block",
             Self::Gap => "gap",
+            Self::Crash => "crash",
         })
     }
 }

@@ -12,6 +12,7 @@
 use std::io::{self, PipeReader};
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, ExitStatus};
+use std::sync::{Mutex, PoisonError};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{FdFlags, fcntl_setfd, retry_on_intr};
@@ -99,24 +100,29 @@ impl ProcessTree {
     }
 }
 
+/// The first processes of the commands that run. The thread of one command can reap that of a later one.
+static AWAITED: Mutex<Vec<(Pid, oneshot::Sender<io::Result<ExitStatus>>)>> = Mutex::new(Vec::new());
+
 /// Starts a command, and a thread that reaps all children, because adopted orphans would remain as zombies.
 pub fn spawn(command: &mut Command) -> io::Result<(Pid, oneshot::Receiver<io::Result<ExitStatus>>)> {
+    let mut awaited = AWAITED.lock().unwrap_or_else(PoisonError::into_inner);
     let first = Pid::from_child(&command.spawn()?);
     let (tell, ended) = oneshot::channel();
-    let reap = move || {
-        // The send fails when the exit status is no longer needed.
-        let _ = tell.send(reap_until(first));
-        while retry_on_intr(|| wait(WaitOptions::empty())).is_ok() {}
+    awaited.push((first, tell));
+    let reap = move || loop {
+        match retry_on_intr(|| wait(WaitOptions::empty())) {
+            Ok(Some((child, status))) => report_end(child, Ok(ExitStatus::from_raw(status.as_raw()))),
+            Ok(None) => {}
+            Err(error) => return report_end(first, Err(error.into())),
+        }
     };
     std::thread::Builder::new().name("broky-reap".to_owned()).spawn(reap).map(|_| (first, ended))
 }
 
-fn reap_until(first: Pid) -> io::Result<ExitStatus> {
-    loop {
-        if let Some((child, status)) = retry_on_intr(|| wait(WaitOptions::empty()))?
-            && child == first
-        {
-            return Ok(ExitStatus::from_raw(status.as_raw()));
-        }
+fn report_end(child: Pid, status: io::Result<ExitStatus>) {
+    let mut awaited = AWAITED.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some((_, tell)) = awaited.extract_if(.., |(first, _)| *first == child).next() {
+        // The send fails when the exit status is no longer needed.
+        let _ = tell.send(status);
     }
 }

@@ -10,13 +10,13 @@ use anyhow::{Context as _, bail};
 use broky_client::Client;
 use broky_node::json::Status;
 use broky_proxy::Proxy;
-use broky_shell::process_tree::ProcessTree;
 use rustix::process::Signal;
 use tokio::time::sleep;
 
 use super::connections::{Admission, Connections};
 use super::flood::evict_history;
 use super::plan::{Fault, Kind, Plan};
+use super::program::Program;
 use super::report::FaultRecord;
 use crate::local::{Nodes, watch};
 use crate::verify::Timeline;
@@ -34,8 +34,8 @@ const ANSWERS_LOST: Duration = Duration::from_millis(900);
 pub(super) struct Injector<'a> {
     pub plan: &'a Plan,
     pub nodes: &'a mut Nodes,
-    /// The processes of the user's command. A restarted node must not count as one.
-    pub command: &'a mut ProcessTree,
+    /// The user's command. A restarted node must not count as one of its processes.
+    pub command: &'a mut Program,
     pub connections: &'a Connections,
     pub client: &'a Client,
     pub timeline: &'a Timeline,
@@ -77,8 +77,12 @@ impl Injector<'_> {
         // A healed node gets its leads back after some seconds. Until then, a fault on it would disturb no push.
         let is_target = |status: &Status| watch::is_whole(status) && (kind.is_aimed() || leads(status, &name));
         self.until("all copies are in sync, and the next node leads", None, &is_target).await?;
-        let target = (!matches!(kind, Kind::Drop | Kind::Gap)).then_some(node);
-        let shown = if target.is_some() { &name } else { "all" };
+        let target = (!matches!(kind, Kind::Drop | Kind::Gap | Kind::Crash)).then_some(node);
+        let shown = match target {
+            Some(_) => &name,
+            None if kind == Kind::Crash => "command",
+            None => "all",
+        };
         let connections = self.connections.note_fault(target);
         if matches!(kind, Kind::Pause | Kind::Cut | Kind::Hang) {
             self.connections.measure(target, number);
@@ -90,6 +94,7 @@ impl Injector<'_> {
             Kind::Kill | Kind::Pause | Kind::Cut => self.hold(node, &name).await?,
             Kind::Drop | Kind::Gap => sleep(ANSWERS_LOST).await,
             Kind::Hang => sleep(self.plan.hold).await,
+            Kind::Crash => self.command.crash(self.nodes).await?,
             Kind::Restart | Kind::Block => {}
         }
         self.end(kind, node, &name).await
@@ -104,6 +109,7 @@ impl Injector<'_> {
             Kind::Drop | Kind::Gap => self.connections.set_admission(Admission::WithoutAnswers),
             Kind::Hang => self.connections.hang(node),
             Kind::Block => self.connections.block(node),
+            Kind::Crash => {}
         }
     }
 
@@ -119,6 +125,8 @@ impl Injector<'_> {
     async fn end(&mut self, kind: Kind, node: usize, name: &str) -> anyhow::Result<()> {
         match kind {
             Kind::Hang | Kind::Block => {}
+            // The command needs time to get some work done.
+            Kind::Crash => sleep(self.plan.hold).await,
             Kind::Drop | Kind::Gap => {
                 self.connections.set_admission(Admission::Refused);
                 if kind == Kind::Gap {
@@ -140,7 +148,7 @@ impl Injector<'_> {
                 }
                 self.nodes.start_one(node)?;
                 if let Some(process) = self.nodes.running(node) {
-                    self.command.exclude(process);
+                    self.command.processes.exclude(process);
                 }
                 self.timeline.say(format_args!("{name} starts again, empty"));
             }
@@ -195,5 +203,6 @@ fn effect(kind: Kind) -> &'static str {
         Kind::Hang => "the command's open connections to it stay silent for good, and new ones work",
         Kind::Block => "the command cannot reach it for the rest of the run",
         Kind::Gap => "the command is kept away until its unread messages are evicted",
+        Kind::Crash => "it dies at once, and starts again; its unsettled jobs are repeated",
     }
 }

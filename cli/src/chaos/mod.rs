@@ -58,7 +58,9 @@ pub(crate) fn run(args: &ChaosArgs) -> anyhow::Result<()> {
 
 fn plan(args: &ChaosArgs) -> anyhow::Result<Plan> {
     let mut kinds = Kind::value_variants().to_vec();
-    kinds.retain(|kind| if args.faults.is_empty() { *kind != Kind::Gap } else { args.faults.contains(kind) });
+    kinds.retain(|kind| {
+        if args.faults.is_empty() { !matches!(kind, Kind::Gap | Kind::Crash) } else { args.faults.contains(kind) }
+    });
     let needs_proxy = |kind: &Kind| *kind == Kind::Cut || kind.is_aimed();
     if let Some(kind) = kinds.iter().copied().find(needs_proxy)
         && let Err(error) = Proxy::check_system()
@@ -90,13 +92,13 @@ async fn supervise(args: &ChaosArgs, plan: &Plan) -> anyhow::Result<Report> {
     };
     timeline.say(format_args!("starting the command, with BROKY_SERVER={}", nodes.servers().join(",")));
     let connections = Connections::new(nodes.proxy(), plan.nodes);
-    let mut program = Program::start(&args.command, &nodes, &mark)?;
+    let (mut program, mut ended) = Program::start(&args.command, &nodes, &mark)?;
     // The proxy holds two files for each connection. The command has already inherited the user's limit.
     open_files::raise_limit();
     let mut injector = Injector {
         plan,
         nodes: &mut nodes,
-        command: &mut program.processes,
+        command: &mut program,
         connections: &connections,
         client: load.client(),
         timeline: &timeline,
@@ -105,7 +107,7 @@ async fn supervise(args: &ChaosArgs, plan: &Plan) -> anyhow::Result<Report> {
     let mut end = tokio::select! {
         biased;
         ending = signals.next() => End::Signal(ending),
-        status = &mut program.ended => End::Command(status??),
+        Some(status) = ended.recv() => End::Command(status?),
         () = tokio::time::sleep(args.timeout) => End::Timeout,
         Err(error) = injector.run() => End::Failure(error),
         never = connections.keep_sampling() => match never {},

@@ -8,9 +8,11 @@ use std::time::Duration;
 use anyhow::Context as _;
 use broky_shell::exit::fail;
 use broky_shell::process_tree::{ProcessTree, spawn};
-use tokio::sync::oneshot;
+use rustix::process::Signal;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
 
-use crate::guard::{start_guard, stop};
+use crate::guard::{CHECK_EVERY, send, start_guard, stop};
 use crate::local::Nodes;
 
 /// The time between SIGTERM and SIGKILL.
@@ -23,32 +25,50 @@ const NOT_FOUND: u8 = 127;
 const CREDENTIALS: [&str; 6] =
     ["BROKY_TLS", "BROKY_TLS_CA", "BROKY_TLS_CERT", "BROKY_TLS_KEY", "BROKY_TOKEN", "BROKY_TOKEN_FILE"];
 
+/// The exit status of the command's first process.
+type Status = io::Result<ExitStatus>;
+
 pub(super) struct Program {
     pub processes: ProcessTree,
-    /// The exit status of the first process.
-    pub ended: oneshot::Receiver<io::Result<ExitStatus>>,
+    launch: Launch,
     guard: PipeWriter,
+    /// Passes the exit status on.
+    watcher: JoinHandle<()>,
+}
+
+/// All that a start of the command needs.
+#[derive(Clone)]
+struct Launch {
+    words: Vec<OsString>,
+    mark: String,
+    ended: mpsc::UnboundedSender<Status>,
 }
 
 impl Program {
     /// Starts the command. When this process is killed, a guard stops all processes that have the variable `mark`.
-    pub(super) fn start(words: &[OsString], nodes: &Nodes, mark: &str) -> anyhow::Result<Self> {
-        let (program, arguments) = words.split_first().context("no command")?;
-        let mut command = Command::new(program);
-        command.args(arguments).env(mark, "1").env("BROKY_SERVER", nodes.servers().join(","));
-        command.envs(nodes.iter().next().map(|node| ("BROKY_ADMIN", &node.admin)));
-        for name in CREDENTIALS {
-            command.env_remove(name);
+    pub(super) fn start(
+        words: &[OsString],
+        nodes: &Nodes,
+        mark: &str,
+    ) -> anyhow::Result<(Self, mpsc::UnboundedReceiver<Status>)> {
+        let (ended, status) = mpsc::unbounded_channel();
+        let launch = Launch { words: words.to_vec(), mark: mark.to_owned(), ended };
+        Ok((launch.start(nodes)?, status))
+    }
+
+    /// Kills all processes of the command, and starts it again. That end has no exit status.
+    pub(super) async fn crash(&mut self, nodes: &Nodes) -> anyhow::Result<()> {
+        self.watcher.abort();
+        self.processes.forget_orphans();
+        send(&mut self.processes, Signal::KILL);
+        while !self.processes.is_empty() {
+            tokio::time::sleep(CHECK_EVERY).await;
+            send(&mut self.processes, Signal::KILL);
         }
-        let mut guard = start_guard(mark, GRACE).context("cannot start sh")?;
-        let (processes, started) = ProcessTree::track(|| spawn(&mut command))?;
-        let (first, ended) = started.map_err(|error| {
-            let code = if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { CANNOT_RUN };
-            fail(code, format!("cannot start {}: {error}", program.display()))
-        })?;
-        // Without its guard, the command still runs.
-        let _ = writeln!(guard, "{}", first.as_raw_nonzero());
-        Ok(Self { processes, ended, guard })
+        let next = self.launch.clone().start(nodes)?;
+        let _ = writeln!(self.guard);
+        *self = next;
+        Ok(())
     }
 
     /// Stops the remaining processes of the command, and then the guard.
@@ -56,4 +76,31 @@ impl Program {
         stop(self.processes, GRACE).await;
         let _ = writeln!(self.guard);
     }
+}
+
+impl Launch {
+    fn start(self, nodes: &Nodes) -> anyhow::Result<Program> {
+        let (program, arguments) = self.words.split_first().context("no command")?;
+        let mut command = Command::new(program);
+        command.args(arguments).env(&self.mark, "1").env("BROKY_SERVER", nodes.servers().join(","));
+        command.envs(nodes.iter().next().map(|node| ("BROKY_ADMIN", &node.admin)));
+        for name in CREDENTIALS {
+            command.env_remove(name);
+        }
+        let mut guard = start_guard(&self.mark, GRACE).context("cannot start sh")?;
+        let (processes, started) = ProcessTree::track(|| spawn(&mut command))?;
+        let (first, status) = started.map_err(|error| {
+            let code = if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { CANNOT_RUN };
+            fail(code, format!("cannot start {}: {error}", program.display()))
+        })?;
+        // Without its guard, the command still runs.
+        let _ = writeln!(guard, "{}", first.as_raw_nonzero());
+        let watcher = tokio::spawn(pass_on(status, self.ended.clone()));
+        Ok(Program { processes, launch: self, guard, watcher })
+    }
+}
+
+async fn pass_on(status: oneshot::Receiver<Status>, ended: mpsc::UnboundedSender<Status>) {
+    // The send fails when the run has ended for another reason.
+    let _ = ended.send(status.await.unwrap_or_else(|error| Err(io::Error::other(error))));
 }

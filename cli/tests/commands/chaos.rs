@@ -73,6 +73,19 @@ fn variables_of_another_cluster_reach_neither_nodes_nor_command() {
 }
 
 #[test]
+fn crash_repeats_the_job_of_the_command() {
+    let _turn = take_turn();
+    let folder = folder("crash");
+    // The job ends the command in its second attempt, and waits in the first.
+    let script = r#"trap 'exit 7' USR1
+        [ -e pushed ] || { echo chair | "$0" enqueue packers && touch pushed; }
+        "$0" work packers -- sh -c "[ -e held ] && kill -USR1 $$; touch held; sleep 600" &
+        wait"#;
+    let chaos = Process::start(chaos("--faults crash", script).current_dir(&folder));
+    chaos.wait().with_code(7).saying("fault 1: crash command");
+}
+
+#[test]
 fn command_that_never_connects_has_tested_nothing() {
     let _turn = take_turn();
     let chaos = Process::start(&mut chaos("--faults restart", "read -r _"));
