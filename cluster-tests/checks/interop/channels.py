@@ -1,11 +1,14 @@
-"""The parts of `scripts/check feeds` about one channel of a stock client: full, with expired deadlines, or beside a stalling node."""
+"""The parts of `scripts/check feeds` about one channel of a stock client: full, with expired deadlines, or beside a failing node."""
 
 from __future__ import annotations
 
 import asyncio
 import signal
+import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +17,7 @@ from checks.script import ROOT, beside
 
 PUSH = "/broky.pubsub.v1.PubSub/Push"
 SUBSCRIBE = "/broky.pubsub.v1.PubSub/Subscribe"
+OPTIONS = [("grpc.service_config", (ROOT / "proto/broky/pubsub/v1/service_config.json").read_text()), ("grpc.default_authority", "broky")]
 SUBSCRIPTIONS_MAX = 4096
 # Encoded fields: `key` or `patterns`, `payload`, `retain`, `omit_tokens` and `key_partitions`.
 KEY = b"\x0a\x01k"
@@ -70,8 +74,7 @@ def check_expired_deadlines(binary: str) -> str:
 def check_stalling_node(binary: str) -> str:
     import grpc
 
-    options = [("grpc.service_config", (ROOT / "proto/broky/pubsub/v1/service_config.json").read_text()), ("grpc.default_authority", "broky")]
-    with Cluster(binary) as cluster, grpc.insecure_channel("ipv4:" + ",".join(cluster.clients), options) as channel:
+    with Cluster(binary) as cluster, grpc.insecure_channel("ipv4:" + ",".join(cluster.clients), OPTIONS) as channel:
         healthy, _, sick = cluster.nodes
         push = channel.unary_unary(PUSH)
 
@@ -88,3 +91,27 @@ def check_stalling_node(binary: str) -> str:
             cluster.wait_for("the node is set aside", lambda: healthy.metric("broky_node_aside"))
             cluster.wait_for("the pushes avoid it", is_avoided)
     return "pushes avoid a node that is set aside"
+
+
+def check_spread(binary: str) -> str:
+    import grpc
+
+    count = 30
+    with Cluster(binary) as cluster, grpc.insecure_channel("ipv4:" + ",".join(cluster.clients), OPTIONS) as channel:
+        def keep_subscribed(end: threading.Event) -> None:
+            while not end.wait(0.1):
+                with suppress(grpc.RpcError):
+                    list(channel.unary_stream(SUBSCRIBE)(NARROW, timeout=5))
+
+        def is_even() -> bool:
+            return all(node.metric("broky_delivery_subscriptions") >= count / 4 for node in cluster.nodes)
+
+        def keep_all_subscribed(end: threading.Event) -> None:
+            with ThreadPoolExecutor(count) as threads:
+                list(threads.map(keep_subscribed, [end] * count))
+
+        with beside(keep_all_subscribed):
+            for node in cluster.nodes:
+                cluster.replace(node)
+            seconds = cluster.wait_for("the subscribers spread", is_even)
+    return f"{seconds:.0f} s after a rolling restart, each node has at least a quarter of the subscribers"

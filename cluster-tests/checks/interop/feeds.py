@@ -21,7 +21,7 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
-from checks.interop.channels import check_expired_deadlines, check_full_connection, check_stalling_node
+from checks.interop.channels import check_expired_deadlines, check_full_connection, check_spread, check_stalling_node
 from checks.nodes import Cluster, stop_at_once
 from checks.script import ROOT, code_blocks, need_binary, need_package, need_tool, new_parser, side_by_side
 from checks.traffic import expect_once_and_in_order
@@ -51,6 +51,7 @@ def main() -> None:
             "kept keys": partial(check_kept_keys, arguments.binary),
             "full connection": partial(check_full_connection, arguments.binary),
             "expired deadlines": partial(check_expired_deadlines, arguments.binary),
+            "spread": partial(check_spread, arguments.binary),
             "stalling node": partial(check_stalling_node, arguments.binary),
         })
 

@@ -8,7 +8,7 @@ import ssl
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from queue import Queue
 from typing import Any
@@ -80,7 +80,9 @@ def connect_paho(address: str, transport: str = "tcp", tls: ssl.SSLContext | Non
         yield device
     finally:
         device.client.disconnect()
-        device.client.loop_stop()
+        # paho's thread removes its own handle when it ends, which can happen in the middle of this call.
+        with suppress(AttributeError):
+            device.client.loop_stop()
 
 
 def use_mosquitto(cluster: Cluster, address: str, *flags: str | Path) -> None:

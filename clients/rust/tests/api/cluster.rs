@@ -470,3 +470,18 @@ async fn refused_subscription_is_opened_at_another_node() {
     assert_eq!(opened_at.len(), 2);
     assert_ne!(opened_at[0], opened_at[1]);
 }
+
+#[tokio::test]
+async fn stream_tries_a_second_node_when_the_first_was_silent_for_the_whole_time() {
+    use_virtual_time();
+    // The client chooses its first node, so each one is silent in turn.
+    for silent in 0..2 {
+        let brokers = Broker::start_cluster(2).await;
+        let builder = Client::builder().addresses(brokers.iter().map(Broker::address));
+        let client = in_time(builder.connect_timeout(Duration::from_millis(500)).connect()).await.unwrap();
+        brokers[silent].pause(true);
+        let options = SubscribeOptions { silence_timeout: Duration::from_secs(1), ..SubscribeOptions::new(["*"]) };
+        in_time(client.subscribe(options)).await.unwrap();
+        assert_eq!(brokers[0].lock().subscriptions.opened_at, [1 - silent]);
+    }
+}
