@@ -210,12 +210,12 @@ impl Forming {
         if self.node.has_ended() {
             return None;
         }
-        if self.groups.joined().is_none() {
-            if let Err(error) = self.take_part(&map, raft).await {
-                drop(changing);
-                self.handle_group_error(&error).await;
-                return None;
-            }
+        if self.groups.joined().is_none()
+            && let Err(error) = self.take_part(&map, raft).await
+        {
+            drop(changing);
+            self.handle_group_error(&error).await;
+            return None;
         }
         self.succession.clear().await;
         self.node.enter(&Arc::new(map));
