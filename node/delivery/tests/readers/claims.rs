@@ -62,7 +62,7 @@ fn overtaken_replay_learns_of_a_later_hole_in_an_empty_log() {
     feed.delivery.add_hole(VBUCKET, Offset(9));
     feed.lose_until(9);
     feed.delivery.enter_sync(VBUCKET, &mut Vec::new());
-    feed.evict(3);
+    feed.evict(2);
     assert_eq!(feed.read_all_received(reader), [Received::Gap(1, 9)]);
 }
 
