@@ -99,6 +99,19 @@ def five(binary: str) -> str:
     return "five nodes returned with everything: after a stop at once, in turn, and with a stale file"
 
 
+def delete_in_handover(cluster: Cluster, group: str) -> None:
+    """While a group changes its coordinator, the answer is 503, and the deletion may have taken effect."""
+    answers = []
+
+    def is_answered() -> bool:
+        answers.append(post(cluster.clients[0], f"/v1/groups/{group}/delete"))
+        return answers[-1][0] != 503
+
+    cluster.wait_for(f"{group} is deleted", is_answered, 30)
+    status, body = answers[-1]
+    assert status == 200 or (len(answers) > 1 and "no group has this name" in str(body)), answers
+
+
 def aside(binary: str) -> str:
     with Cluster(binary, *FOUR_WORKERS, "--save-on-stop", size=5, has_data=True) as cluster:
         sick = cluster.nodes[2]
@@ -112,7 +125,7 @@ def aside(binary: str) -> str:
         with beside(sick.keep_stalling):
             cluster.wait_for("the node is set aside", lambda: sick.name in cluster.were_aside())
             for group in deleted:
-                assert post(cluster.clients[0], f"/v1/groups/{group}/delete")[0] == 200
+                delete_in_handover(cluster, group)
             cluster.push("\n".join(json.dumps({"key": f"noise.{n}", "payload": "x" * 65_536}) for n in range(2000)).encode(), "--json")
             assert cluster.nodes[0].metric("broky_log_evicted_messages_total") > 0
             backed_up = fill(cluster, "b")
