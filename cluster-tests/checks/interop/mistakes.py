@@ -42,7 +42,7 @@ def main() -> None:
         parts = {mistake: partial(check, options.seeds, EXPOSED, mistake, options.seconds) for mistake in MISTAKES}
         parts["correct"] = partial(check, options.seeds, 0, "none", options.seconds)
         parts["ignores-gaps"] = partial(check, options.seeds, EXPOSED, "ignores-gaps", options.seconds, "--faults", "gap")
-        parts["heeds-gaps"] = partial(check, 1, 0, "none", 10, "--faults", "gap")
+        parts["heeds-gaps"] = partial(check, 1, 0, "heeds-gaps", 10, "--faults", "gap")
         parts["slow"] = partial(check, 1, NOT_IN_TIME, "none", 15, "--faults", "hang", "--hold", "1m", "--max-wait", "4s")
         assert side_by_side(choose(dict(parts), options.only)), "a part has failed"
 

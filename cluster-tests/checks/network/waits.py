@@ -1,4 +1,4 @@
-"""Judges the waits of each kind of client while its node is cut off or frozen: directly, and behind nginx and HAProxy.
+"""Judges the waits of each kind of client while its node is cut off, frozen or killed: directly, and behind nginx and HAProxy.
 
     scripts/check waits --wheel FILE [--binary target/release/broky] [--quick] [--release 0.6.0 --old BINARY] [PART ...]
 
@@ -29,6 +29,7 @@ from functools import partial
 from pathlib import Path
 
 from checks.clients.languages import DRIVERS, install_go, install_typescript
+from checks.interop.channels import KEY, NARROW, PUSH, SUBSCRIBE
 from checks.interop.feeds import prepare_go, prepare_python
 from checks.network.lab import Lab
 from checks.network.proxies import start_haproxy, start_nginx
@@ -88,6 +89,7 @@ def main() -> None:
         parts["survivor"] = partial(check_survivor, options.binary, kinds)
         parts["zone"] = partial(check_zone, options.binary, kinds)
         parts["slow-link"] = partial(check_slow_link, options.binary)
+        parts["crowded-proxy"] = partial(check_crowded_proxy, options.binary)
         in_turn(choose(parts, options.only))
 
 
@@ -221,11 +223,17 @@ def freeze(lab: Lab, victim: int) -> Iterator[None]:
     lab.nodes[victim].send_signal(signal.SIGCONT)
 
 
+@contextmanager
+def death(lab: Lab, victim: int) -> Iterator[None]:
+    lab.nodes[victim].kill()
+    yield
+
+
 def check_route(options: argparse.Namespace, kinds: list[Kind], route: str) -> str:
     size = 3 if options.quick else 5
     faults: list[Callable[[Lab, int], AbstractContextManager[None]]] = [cut]
     if not (options.quick or options.release):
-        faults += [one_way, freeze, flapping]
+        faults += [one_way, freeze, flapping, death]
     with Lab(options.binary, size + 1) as lab:
         lab.cluster(range(size), "--memory", "128MiB")
         proxy = {} if route == "direct" else {"nginx": start_nginx, "haproxy": start_haproxy}[route](lab, size)
@@ -258,9 +266,9 @@ def judge(clients: Clients, route: str, fault: str, begun: float) -> list[str]:
     """Prints the longest wait of each kind of client. Returns those above their limits."""
     waits: dict[tuple[str, int], float] = defaultdict(float)
     for trace in clients.traces.values():
-        # Only nginx's time-out of 35 s ends the event stream of a frozen node.
-        if (route, fault, trace.kind.name) != ("nginx", "freeze", "events"):
-            key = (trace.label, LIBRARY_SECONDS if trace.kind.is_library and fault in ("cut", "one_way") else STOCK_SECONDS)
+        # Over HTTP, only nginx's time-outs of 35 and 60 s find a frozen node. Until then, each retry can meet that node again.
+        if (route, fault, trace.kind.protocol) != ("nginx", "freeze", "http"):
+            key = (trace.label, LIBRARY_SECONDS if trace.kind.is_library and fault in ("cut", "one_way", "zone") else STOCK_SECONDS)
             waits[key] = max(waits[key], trace.longest_wait(begun, time.monotonic()))
     print(f"{route}, {fault}:", ", ".join(f"{label} {wait:.1f}" for (label, _), wait in waits.items()), flush=True)
     return [f"{fault}: {label} {wait:.1f} s" for (label, limit), wait in waits.items() if wait > limit]
@@ -312,6 +320,22 @@ def check_zone(binary: str, kinds: list[Kind]) -> str:
             clients.await_ticks(1)
         assert not excesses, f"too long waits: {excesses}"
     return "clients leave their own zone of two nodes"
+
+
+def check_crowded_proxy(binary: str) -> str:
+    with Lab(binary, 2) as lab:
+        lab.cluster([0])
+        address = start_nginx(lab, 1)["grpc"]
+        program = f"""if True:
+            import grpc
+            channel = grpc.insecure_channel({address!r})
+            calls = [channel.unary_stream({SUBSCRIBE!r})({NARROW!r}, timeout=60) for _ in range(200)]
+            for call in calls:
+                call.initial_metadata()
+            channel.unary_unary({PUSH!r})({KEY!r}, timeout=60)
+            assert all(next(call) for call in calls)"""
+        subprocess.run(lab.on_host(1, sys.executable, "-c", program), check=True, timeout=120)
+    return "one channel carries 200 subscriptions and a push through nginx"
 
 
 def check_slow_link(binary: str) -> str:

@@ -17,7 +17,8 @@ import pubsub_pb2_grpc
 
 MISTAKE = sys.argv[1]
 END = time.monotonic() + float(sys.argv[2])
-PATIENCE_SECONDS = 25
+# The fault `gap` lasts until its flood is stored, which takes long on a busy host.
+PATIENCE_SECONDS = 120 if MISTAKE in ("ignores-gaps", "heeds-gaps") else 25
 SERVERS = os.environ["BROKY_SERVER"].split(",")[:1 if MISTAKE == "one-address" else None]
 OPTIONS = [("grpc.service_config", Path("service_config.json").read_text()), ("grpc.default_authority", "broky"),
            ("grpc.use_local_subchannel_pool", 1)]
