@@ -1,6 +1,7 @@
 //! An operator who knows only the status of the running nodes, and which machines are gone for good.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use rand::seq::IndexedRandom as _;
@@ -73,19 +74,33 @@ fn resolve_split(world: &mut World) -> Result<bool, Violation> {
 }
 
 /// Stops the older of two processes with one name, when a status says that names must differ, or when it is in no cluster.
-/// A dead one does not start again.
+/// A dead one does not start again. Nor does one whose cluster cannot learn of the namesake.
 fn stop_namesakes(world: &mut World) {
     let complains = |process: &Process| process.status().waiting_for.is_some_and(|it| it.contains("names must differ"));
     let is_asked = world.processes().any(complains);
     for at in world.production() {
         let name = &world.seats[at].config.name;
-        let is_older =
-            world.production().into_iter().any(|other| other > at && world.seats[other].config.name == *name);
-        if is_older && (is_asked || world.process(at).is_none_or(|process| process.me().is_none())) {
+        let mut namesakes = world.production().into_iter().filter(|other| world.seats[*other].config.name == *name);
+        let Some(newer) = namesakes.rfind(|other| *other > at) else { continue };
+        let is_outside = world.process(at).is_none_or(|process| process.me().is_none());
+        if is_asked || is_outside || are_strangers(world, at, newer) {
             world.kill(at);
             world.seats[at].is_retired = true;
         }
     }
+}
+
+/// Whether two processes are in different clusters, and no node of either has an address of the other. No status can report that.
+fn are_strangers(world: &World, one: usize, other: usize) -> bool {
+    let cluster_of = |at: usize| world.process(at).filter(|it| it.me().is_some()).map(|it| it.map().cluster());
+    let side = |of: usize| world.production().into_iter().filter(move |at| cluster_of(*at) == cluster_of(of));
+    let may_find = |from: usize, to: usize| {
+        let process = world.process(from).unwrap();
+        let mut known = process.status().nodes.into_iter().map(|node| node.peer).chain(process.join.iter().cloned());
+        known.any(|address| address == world.seats[to].config.addresses.peer || address.parse::<SocketAddr>().is_err())
+    };
+    cluster_of(one).zip(cluster_of(other)).is_some_and(|(ours, theirs)| ours != theirs)
+        && !side(one).any(|ours| side(other).any(|theirs| may_find(ours, theirs) || may_find(theirs, ours)))
 }
 
 /// Restarts a node that is in no cluster with the addresses of all nodes, when its status says that `--join` lacks one, or when
