@@ -145,7 +145,8 @@ def requests(cluster: Cluster, seconds: float) -> None:
 def rooms(cluster: Cluster, _: float) -> None:
     """Fills the rooms for values and queues with small items, for which the allocator wastes most."""
     memory = int(cluster.nodes[0].metric("broky_memory_max_bytes"))
-    lines = b"".join(f"filler.{number}:".encode().ljust(1_100, b"x") + b"\n" for number in range(memory // 4 // 1_100))
+    count = memory // 4 // 1_100 * max(len(cluster.nodes), 3) // 3  # a value has three copies
+    lines = b"".join(f"filler.{number}:".encode().ljust(1_100, b"x") + b"\n" for number in range(count))
     # The room is full before the last line.
     cluster.keep_pushing(lines, "--keyed=:", "--retain").wait(600)
     assert cluster.nodes[0].metric("broky_retained_bytes") > memory / 5, "the values do not fill their room"

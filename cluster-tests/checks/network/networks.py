@@ -45,6 +45,11 @@ def grow(net: Lab, zones: str) -> list[int]:
     return nodes
 
 
+def dismissals(net: Lab, hosts: list[int]) -> int:
+    """How often the nodes of these hosts have sent their clients away."""
+    return sum(node.log_text().count("is cut off from the majority") for host, node in net.nodes.items() if host in hosts)
+
+
 def lose_each_zone(net: Lab, zones: str) -> float:
     """Returns the longest time from a push to its delivery. The client is on the last host."""
     client = len(zones)
@@ -55,8 +60,12 @@ def lose_each_zone(net: Lab, zones: str) -> float:
         others = [host for host in range(client + 1) if host not in lost]
         with Flow(net, client, list(net.nodes)) as flow:
             time.sleep(1.5)
+            before = dismissals(net, others)
             net.cut(lost, others)
+            # Even a zone with most nodes has no majority of the voters.
+            net.isolated.update(net.nodes[node].name for node in lost)
             time.sleep(5)
+            assert dismissals(net, others) == before, f"the loss of zone {zone} of {zones} makes another zone send clients away"
         result = flow.finish()
         assert result.missing == 0 and result.longest_ms <= 5000, f"zone {zone} of {zones}: {result}"
         longest = max(longest, result.longest_ms)
