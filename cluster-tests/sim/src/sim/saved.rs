@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use broky_proto::id::{MapVersion, Member, VBucketId};
+use broky_proto::id::{MapVersion, Member, Offset, VBucketId};
 use broky_replication::Log;
 use broky_ring::disk::{Size, has_peers, make_room, may_inherit};
 use broky_ring::map::ClusterMap;
@@ -50,11 +50,11 @@ impl Saved {
         may_inherit(self.is_cut, self.by.is_some_and(|by| has_peers(&self.map, by.node)))
     }
 
-    /// If the file is cut and unused: the vbuckets of which its node was one of several replicas.
-    fn cut_and_shared(&self) -> Vec<VBucketId> {
+    /// If the file is cut and unused: the vbuckets of which its node was one of several replicas, each with the start of its log.
+    fn cut_and_shared(&self) -> Vec<(VBucketId, Offset)> {
         let Some(by) = self.by.filter(|_| self.is_cut) else { return Vec::new() };
         let shared = self.map.vbuckets().filter(|(_, it)| it.replicas.len() > 1 && it.replicas.contains(&by.node));
-        shared.map(|(id, _)| id).collect()
+        shared.map(|(id, _)| (id, self.logs.get(&id).map_or(Offset::ZERO, Log::start))).collect()
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! - A save gets the room of older files. Only a core displaces a core, and histories leave room for the control log.
 //! - Without a file, a process would copy its leader's whole log. So when a process with a cut file joins an ISR, its log starts no
-//!   later than those of its leaders, unless it has evicted messages.
+//!   later than those of its leaders, unless it has evicted messages. A log that the cut has not shortened may stay as it is.
 
 use std::collections::BTreeMap;
 
@@ -15,9 +15,10 @@ use crate::sim::world::World;
 
 const CONTROL_LOG_BYTES: u64 = 4 << 20;
 
-/// For each cut copy outside its ISR, by its node and vbucket: the highest start of a leader's log since the copy was loaded.
+/// For each cut copy outside its ISR, by its node and vbucket: its start before the cut, and the highest start of a leader's log
+/// since the copy was loaded.
 #[derive(Default)]
-pub(super) struct SavesKept(BTreeMap<(usize, VBucketId), Option<Offset>>);
+pub(super) struct SavesKept(BTreeMap<(usize, VBucketId), (Offset, Option<Offset>)>);
 
 impl SavesKept {
     pub(super) fn forget(&mut self, at: usize) {
@@ -27,8 +28,8 @@ impl SavesKept {
 
 impl World {
     /// Notes that a process loads a cut file, whose node shared these vbuckets with other nodes.
-    pub(in crate::sim) fn note_cut_copies(&mut self, at: usize, vbuckets: Vec<VBucketId>) {
-        self.checks.saves_kept.0.extend(vbuckets.into_iter().map(|vbucket| ((at, vbucket), None)));
+    pub(in crate::sim) fn note_cut_copies(&mut self, at: usize, vbuckets: Vec<(VBucketId, Offset)>) {
+        self.checks.saves_kept.0.extend(vbuckets.into_iter().map(|(vbucket, start)| ((at, vbucket), (start, None))));
     }
 
     /// Checks the part of a file that was `saved`, and the older files before and after the save.
@@ -55,7 +56,7 @@ pub(super) fn look(world: &mut World, at: WorkerId) -> Result<(), Broken> {
     let Some(process) = &world.nodes[at.node].process else { return Ok(()) };
     let shard = &process.workers[usize::from(at.shard)].shard;
     let mut joined = None;
-    for (&(node, vbucket), bound) in &mut world.checks.saves_kept.0 {
+    for (&(node, vbucket), (start_at_stop, bound)) in &mut world.checks.saves_kept.0 {
         let Some(replica) = shard.replica(vbucket) else { continue };
         let log = replica.log();
         if replica.leader().is_some() && !replica.is_recovering() {
@@ -67,7 +68,9 @@ pub(super) fn look(world: &mut World, at: WorkerId) -> Result<(), Broken> {
             continue;
         }
         joined = Some(vbucket);
-        if let Some(bound) = bound.filter(|bound| *bound < log.start() && shard.stats().evicted_messages == 0) {
+        if let Some(bound) = bound.filter(|bound| {
+            log.start() > *bound && log.start() != *start_at_stop && shard.stats().evicted_messages == 0
+        }) {
             let words = format!("vbucket {vbucket}: {at} is in sync from {}, and its leader from {bound}", log.start());
             return Err(("a cut file is no whole copy", words));
         }
