@@ -127,6 +127,18 @@ pub struct Dedup {
     /// leader's producers, [`Dedup::restore`] also copies this flag.
     has_forgotten: bool,
     retry_keys: RetryKeys,
+    oldest: Oldest,
+}
+
+/// The next producers to evict, the least recently used one last. An entry is void when its producer has been used since.
+#[derive(Clone, Default, Debug)]
+struct Oldest(Vec<(Offset, ProducerId)>);
+
+/// The list only saves searches, so it distinguishes no replicas.
+impl PartialEq for Oldest {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
 }
 
 impl Dedup {
@@ -241,6 +253,7 @@ impl Dedup {
 
     /// Forgets all messages from offset `log_end` on, because the log was truncated there.
     pub fn truncate(&mut self, log_end: Offset) {
+        self.oldest = Oldest::default();
         self.retry_keys.truncate(log_end);
         let before = self.producers.len();
         self.producers.retain(|known| known.truncate(log_end));
@@ -249,6 +262,7 @@ impl Dedup {
 
     /// Records that the messages from offset `from` on now have the offsets from `to` on.
     pub(crate) fn move_from(&mut self, from: Offset, to: Offset) {
+        self.oldest = Oldest::default();
         self.retry_keys.move_from(from, to);
         self.producers.retain(|known| {
             known.move_from(from, to);
@@ -281,6 +295,7 @@ impl Dedup {
     /// Replaces the known producers by those of another replica. If there are more than [`PRODUCERS_MAX`], the most
     /// recently used ones stay.
     pub fn restore(&mut self, mut states: Vec<ProducerState>, has_forgotten: bool) {
+        self.oldest = Oldest::default();
         self.has_forgotten = has_forgotten || states.len() > PRODUCERS_MAX;
         states.sort_unstable_by_key(|known| std::cmp::Reverse((known.used, known.id)));
         states.truncate(PRODUCERS_MAX);
@@ -317,11 +332,26 @@ impl Dedup {
 
     /// Evicts the least recently used producer. Returns false when there is no producer.
     pub fn forget_oldest(&mut self) -> bool {
+        while !self.is_empty() {
+            let Some((used, id)) = self.oldest.0.pop() else {
+                self.find_oldest();
+                continue;
+            };
+            if self.producers.get(id).is_some_and(|known| known.used == used) {
+                self.producers.remove(id);
+                self.has_forgotten = true;
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Lists the oldest eighth of the producers. So an eviction visits eight producers on average, however many there are.
+    fn find_oldest(&mut self) {
         // The id breaks ties, so that the choice does not depend on the order of the hash map.
-        let oldest = self.producers.iter().min_by_key(|(id, known)| (known.used, **id)).map(|(id, _)| *id);
-        let is_known = oldest.is_some_and(|oldest| self.producers.remove(oldest).is_some());
-        self.has_forgotten |= is_known;
-        is_known
+        let mut all: Vec<_> = self.producers.iter().map(|(id, known)| (known.used, *id)).collect();
+        all.sort_unstable();
+        self.oldest = Oldest(all.iter().take(all.len().div_ceil(8)).rev().copied().collect());
     }
 
     /// Applies `change` to the state of a producer. An unknown producer is added first, and counts as last used at the
@@ -337,6 +367,9 @@ impl Dedup {
     fn add(&mut self, producer: ProducerId, used: Offset) -> &mut Producer {
         if self.producers.len() >= PRODUCERS_MAX {
             self.forget_oldest();
+        }
+        if self.oldest.0.first().is_some_and(|newest| (used, producer) < *newest) {
+            self.oldest = Oldest::default();
         }
         let (order, runs) = (ProducerOrder::default(), VecDeque::with_capacity(1));
         self.producers.insert(producer, Producer { last: Sequence(0), order, runs, has_dropped: false, used })
