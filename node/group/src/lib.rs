@@ -83,7 +83,7 @@ pub use progress::{CHUNK_PREFIX, CURSORS_WAIT, STATES_PREFIX, STORE_INTERVAL, Sa
 pub use record::{
     BacklogRecord, Gap, Mark, Progress, RecordError, Roster, TABLE_VERSION, Timeline, UNSETTLED_MAX, UnsettledRun,
 };
-pub use rounds::{Answer, Demands, Gate, Grant, GroupShare, LEASE, Leases, Round, ShareRoom, Support, Versions};
+pub use rounds::{Answer, Demands, Gate, Grant, GroupShare, LEASE, Leases, Round, Sent, ShareRoom, Support, Versions};
 pub use schedule::{ZoneRules, Zones, weekday_warning};
 pub use stats::Stats;
 pub use subscriptions::Subscriptions;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broky_group::{Answer, Versions};
+use broky_group::{Answer, Sent, Versions};
 use broky_host::group::holds_copy;
 use broky_proto::id::Member;
 use broky_ring::level::Level;
@@ -72,6 +72,7 @@ pub(super) async fn keep_exchanging(admin: &Arc<Admin>) {
 /// Sends rounds to one process.
 async fn exchange(admin: Arc<Admin>, member: Member, answered: mpsc::UnboundedSender<(Member, Answer)>) {
     let (mut wanted, mut answered, mut pause) = (admin.hub.is_wanted.subscribe(), Some(answered), PAUSE);
+    let mut sent = Sent::default();
     loop {
         wanted.mark_unchanged();
         if answered.is_none() && admin.hub.demands().is_empty() {
@@ -80,13 +81,17 @@ async fn exchange(admin: Arc<Admin>, member: Member, answered: mpsc::UnboundedSe
         }
         let map = admin.control.map().borrow().clone();
         let nodes = map.nodes().filter(|(node, _)| map.alive(*node).is_some()).count();
-        let (round, has_debt) = admin.hub.demands().round(admin.hub.now(), nodes);
+        let (mut round, has_debt) = admin.hub.demands().round(admin.hub.now(), nodes);
+        if let Some(me) = admin.control.me() {
+            sent.shorten(me.incarnation, &mut round);
+        }
         let Some(node) = map.node(member.node) else { return };
         let Some(answer) = admin.ask_node(node, &Question::Round(round)).await else {
             pause = (pause * 2).min(RETRY_MAX);
             tokio::time::sleep(pause).await;
             continue;
         };
+        sent.handle_answer(&answer);
         admin.hub.demands().handle_answer(member.node, &answer, |vbucket, node| holds_copy(&map, vbucket, node));
         if let Some(answered) = answered.take() {
             // The send fails only when the node stops.

@@ -75,6 +75,8 @@ pub struct Demands {
     closed: BTreeMap<GroupName, (Epoch, Option<Timestamp>)>,
     /// The rivals of each share, from the latest answer that has shares.
     rivals: BTreeMap<u64, usize>,
+    /// The number of rounds so far.
+    rounds: u64,
 }
 
 /// The size to which a backlog of `backlog_bytes` may grow at a node.
@@ -130,7 +132,8 @@ impl Demands {
         };
         let grants = self.open.iter_mut().filter_map(grant).collect();
         let closed = self.closed.iter().map(|(name, (epoch, _))| (name.to_string(), epoch.0)).collect();
-        (Round { grants, closed }, has_debt)
+        self.rounds += 1;
+        (Round { number: self.rounds, grants, closed, series: None }, has_debt)
     }
 
     /// Applies a node's answer. `holds_copy` says whether a living node has a replica of a vbucket, or is getting one.
@@ -353,6 +356,7 @@ mod tests {
             NodeId(1),
             &Answer {
                 knows_jobs: true,
+                keeps_grants: false,
                 knows_queues: true,
                 admitted: [("g".into(), 600)].into(),
                 room: room(0, 0),

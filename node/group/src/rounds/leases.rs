@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use broky_proto::time::Timestamp;
 
+use super::changes::Received;
 use super::{Answer, Grant, NodeRoom, Round};
 use crate::record::QUEUES_VERSION;
 
@@ -27,6 +28,7 @@ pub struct Leases<G> {
     leases: BTreeMap<String, Lease<G>>,
     /// Whether the shards have an outdated list of gates.
     has_changed: bool,
+    received: Received,
 }
 
 struct Lease<G> {
@@ -44,13 +46,15 @@ impl Grant {
 
 impl<G> Default for Leases<G> {
     fn default() -> Self {
-        Self { leases: BTreeMap::new(), has_changed: false }
+        Self { leases: BTreeMap::new(), has_changed: false, received: Received::default() }
     }
 }
 
 impl<G: Gate> Leases<G> {
     /// Applies a round, at a node with this room.
-    pub fn handle_round(&mut self, now: Timestamp, Round { grants, closed }: Round, room: NodeRoom) -> Answer {
+    pub fn handle_round(&mut self, now: Timestamp, mut round: Round, room: NodeRoom) -> Answer {
+        let keeps_grants = self.received.complete(now, &mut round);
+        let Round { grants, closed, .. } = round;
         for (group, epoch) in closed {
             if self.leases.get(&group).is_some_and(|lease| lease.grant.epoch <= epoch) {
                 self.leases.remove(&group);
@@ -65,7 +69,10 @@ impl<G: Gate> Leases<G> {
             let same = self.leases.remove(&grant.group).filter(|lease| lease.grant.has_same_gate(&grant));
             self.has_changed |= same.is_none();
             let Some(gate) = same.map(|lease| lease.gate).or_else(|| G::new(&grant)) else { continue };
-            admitted.insert(grant.group.clone(), gate.grant(grant.bytes));
+            let admitted_bytes = gate.grant(grant.bytes);
+            if admitted_bytes > 0 {
+                admitted.insert(grant.group.clone(), admitted_bytes);
+            }
             self.leases.insert(grant.group.clone(), Lease { gate, grant, until: now.plus(LEASE) });
         }
         let mut rivals = BTreeMap::new();
@@ -75,6 +82,7 @@ impl<G: Gate> Leases<G> {
         Answer {
             rivals,
             admitted,
+            keeps_grants,
             room,
             shares: Vec::new(),
             limits_in_shares: [].into(),
@@ -131,7 +139,7 @@ mod tests {
             bytes: 1,
             rival_in: None,
         };
-        Round { grants: vec![grant], closed: Vec::new() }
+        Round { grants: vec![grant], ..Round::default() }
     }
 
     #[test]

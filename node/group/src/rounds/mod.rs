@@ -4,6 +4,7 @@
 //! a coordinator keeps the [`Demands`] of its groups, and sends a [`Round`] to each living node, itself included. That node
 //! renews its [`Leases`], and returns an [`Answer`].
 
+mod changes;
 mod demand;
 mod leases;
 mod share;
@@ -14,6 +15,8 @@ use std::collections::BTreeMap;
 use broky_records::NodeRoom;
 use serde::{Deserialize, Serialize};
 
+pub use self::changes::Sent;
+use self::changes::Series;
 pub use self::demand::Demands;
 pub(crate) use self::demand::Rejects;
 pub(crate) use self::demand::{limit_for, working_bytes};
@@ -24,9 +27,16 @@ pub use self::versions::{Support, Versions};
 /// The allowances of one node's groups for another node.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize, Debug)]
 pub struct Round {
+    /// Counts the rounds of this process. It travels in `series`.
+    #[serde(skip)]
+    number: u64,
+    /// Ascending by group.
     grants: Vec<Grant>,
     /// The groups whose gates must end, each with its coordinator's epoch.
     closed: Vec<(String, u64)>,
+    /// Nodes before 0.7.0 neither send nor read this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    series: Option<Series>,
 }
 
 /// The allowance of one group with `reject`.
@@ -55,8 +65,11 @@ pub struct Grant {
 /// The answer to a [`Round`].
 #[derive(Serialize, Deserialize, Debug)]
 pub struct Answer {
-    /// For each group: the bytes that its gate has admitted since the previous round.
+    /// For each group: the bytes that its gate has admitted since the previous round, unless they are 0.
     admitted: BTreeMap<String, u64>,
+    /// Whether the node has all grants of the round, so that the next one may carry only [changes](changes).
+    #[serde(default)]
+    keeps_grants: bool,
     /// The node's memory for groups.
     pub room: NodeRoom,
     /// The shares of users at the node. Broky 0.5 has none.

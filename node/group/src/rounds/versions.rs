@@ -100,6 +100,7 @@ mod tests {
         let room = NodeRoom { memory_bytes: 0, share_bytes: 0, used_bytes: 0, backlogs: 0 };
         let [old, new] = [0, TABLE_VERSION].map(|records_version| Answer {
             admitted: [].into(),
+            keeps_grants: false,
             shares: Vec::new(),
             limits_in_shares: [].into(),
             rivals: [].into(),
@@ -128,6 +129,7 @@ mod tests {
         let answers =
             [(0, false), (JOBS_VERSION, false), (JOBS_VERSION, true)].map(|(records_version, knows_jobs)| Answer {
                 admitted: [].into(),
+                keeps_grants: false,
                 shares: Vec::new(),
                 limits_in_shares: [].into(),
                 rivals: [].into(),

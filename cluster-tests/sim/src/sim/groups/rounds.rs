@@ -2,11 +2,13 @@
 //!
 //! The simulator leaves out the transport: a round reaches each running node at once, and so does its answer.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broky_group::{Answer, Demands, Leases, Round};
+use broky_group::{Answer, Demands, Leases, Round, Sent};
 use broky_host::group::{SharedGate, holds_copy, limits_in_shares, share_rooms};
 use broky_host::shard_view::MappedShard;
+use broky_proto::id::Member;
 use broky_records::ShardView as _;
 
 use super::host::SimShard;
@@ -22,6 +24,7 @@ const PERIOD: Duration = Duration::from_millis(50);
 pub(in crate::sim) struct Rounds {
     pub(super) demands: Demands,
     leases: Leases<SharedGate>,
+    sent: BTreeMap<Member, Sent>,
     /// Whether a [`NodeTimer::Round`] is scheduled.
     is_due: bool,
 }
@@ -42,8 +45,11 @@ impl World {
         let members = self.nodes.iter().enumerate().filter(|(_, it)| it.is_at_work());
         let members: Vec<_> = members.filter_map(|(at, it)| Some((at, it.member()?))).collect();
         for (to, member) in &members {
-            let (round, _) = self.rounds(node).demands.round(now, members.len());
+            let (mut round, _) = self.rounds(node).demands.round(now, members.len());
+            let me = self.worker(WorkerId { node, shard: 0 }).shard.config().me;
+            self.rounds(node).sent.entry(*member).or_default().shorten(me.incarnation, &mut round);
             let answer = self.answer_round(*to, round);
+            self.rounds(node).sent.entry(*member).or_default().handle_answer(&answer);
             let process = self.nodes[node].process.as_mut().unwrap();
             let holds_copy = |vbucket, node| holds_copy(&process.map, vbucket, node);
             process.rounds_of_groups.demands.handle_answer(member.node, &answer, holds_copy);
