@@ -193,6 +193,11 @@ impl NodeConfig {
     pub(crate) fn shards(&self) -> NonZeroU16 {
         self.shards.unwrap_or_else(|| shards_for(self.threads(), self.memory_bytes))
     }
+
+    /// The number of shards that this node would choose for its cores, if its cluster has fewer and no flag asks for that.
+    pub(crate) fn advised_shards(&self, of_cluster: NonZeroU16) -> Option<NonZeroU16> {
+        Some(self.shards()).filter(|advised| self.shards.is_none() && *advised > of_cluster)
+    }
 }
 
 /// The default number of workers: one less than `cores`, because the control thread needs one core.

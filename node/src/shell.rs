@@ -264,6 +264,9 @@ impl Shell {
         if let Some(wanted) = self.config.shards.filter(|wanted| *wanted != shards) {
             tracing::warn!(wanted, shards, "each node has as many shards as the cluster was founded with");
         }
+        if let Some(advised) = self.config.advised_shards(shards) {
+            tracing::warn!(shards, advised, "this node has cores for more shards than the cluster was founded with");
+        }
         let kept_bytes_max = MemoryLimit::current().map_or(usize::MAX, |limit| limit.most_for_kept());
         let memory = budget(&self.config, shards)?.with_kept_cap(kept_bytes_max);
         if let Some(release) = self.config.release_memory {

@@ -178,6 +178,9 @@ pub struct Storage {
     /// The use of the fullest share of a user. `None` without shares.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fullest_share_percent: Option<u64>,
+    /// The number of shards for which the node has cores. `None` unless its cluster has fewer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub advised_shards: Option<u16>,
 }
 
 /// An element of `GET /logs`: the part of a vbucket's log that a node has in memory. The fields are the vbucket, the

@@ -92,6 +92,9 @@ fn show_storage(out: &mut impl Write, storage: Storage) -> Result<()> {
     if storage.evictable_bytes > 0 {
         writeln!(out, "evictable      {}", show_bytes(storage.evictable_bytes))?;
     }
+    if let Some(advised) = storage.advised_shards {
+        writeln!(out, "shards         too few: this node has cores for {advised}, which needs a new cluster")?;
+    }
     writeln!(out, "oldest message {}", show_oldest(storage))
 }
 

@@ -246,7 +246,9 @@ impl Admin {
         let oldest = history_start(workers);
         let stored = oldest.map(|unix_ns| Duration::from_nanos(unix_ns.try_into().unwrap_or_default()));
         let shares = self.config.access.quotas().into_iter().filter(|it| it.is_share() && it.bytes_max > 0);
+        let shards = self.control.map().borrow().shards();
         Storage {
+            advised_shards: shards.and_then(|shards| self.config.advised_shards(shards)).map(u16::from),
             oldest_message_seconds: stored.map(|stored| (unix_seconds() - stored.as_secs_f64()).max(0.0)),
             retained_bytes: sum(|w| w.retained_bytes),
             retained_max_bytes: workers.first().map_or(0, |w| w.retained_max_bytes as u64),
