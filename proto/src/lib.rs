@@ -7,6 +7,7 @@
 //! - [`wire`] reads and extends encoded messages in place.
 //! - [`frame`] implements gRPC's length-prefixed framing.
 //! - [`error`] holds the stable error codes.
+//! - [`pack`] shrinks positions, and [`checkpoint`] shares them between the subscriptions of a client.
 //! - [`read`] builds the requests with which a node reads at the leaders.
 //! - [`job`] names the place and the headers of enqueued jobs.
 //! - [`request`] names the headers of requests and replies.
@@ -19,12 +20,14 @@
 //! After a change to a `.proto` file, run `scripts/generate-proto` and commit `src/generated`.
 
 pub mod block;
+pub mod checkpoint;
 pub mod error;
 pub mod forward;
 pub mod frame;
 pub mod id;
 pub mod job;
 pub mod limits;
+pub mod pack;
 pub mod peer;
 pub mod planted;
 pub mod read;

@@ -75,6 +75,10 @@ pub enum Bug {
     WorkPastFailure,
     /// A reader skips old blocks by a search from before its interest began.
     StaleDigest,
+    /// A reader that is behind gets a checkpoint.
+    EarlyCheckpoint,
+    /// A joint request for history overlooks the first message that a reader has missed in each vbucket.
+    JointSkipsFirst,
     /// Idle consumer groups store their positions soon after each message of another key.
     EagerCursors,
     /// A consumer group leaves waiting messages inside a busy member while another member is idle.
@@ -175,7 +179,7 @@ impl Bug {
     ];
 
     /// Every bug that the simulator of the data plane can plant.
-    pub const ALL: [Self; 55] = [
+    pub const ALL: [Self; 57] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -204,6 +208,8 @@ impl Bug {
         Self::UnfencedDeadLetter,
         Self::WorkPastFailure,
         Self::StaleDigest,
+        Self::EarlyCheckpoint,
+        Self::JointSkipsFirst,
         Self::EagerCursors,
         Self::KeepWaiting,
         Self::DueByWallClock,
@@ -265,6 +271,8 @@ impl Bug {
             Self::UnfencedDeadLetter => "unfenced-dead-letter",
             Self::WorkPastFailure => "work-past-failure",
             Self::StaleDigest => "stale-digest",
+            Self::EarlyCheckpoint => "early-checkpoint",
+            Self::JointSkipsFirst => "joint-skips-first",
             Self::EagerCursors => "eager-cursors",
             Self::KeepWaiting => "keep-waiting",
             Self::DueByWallClock => "due-by-wall-clock",

@@ -3,15 +3,20 @@
 //! Layout: `BRT`, one version byte, an encoded `Resume` message, and the CRC-32 of all bytes before it (four bytes,
 //! little-endian). The checksum detects a token that was cut or altered in a file or database. The cluster id detects a
 //! token of another cluster. Neither protects against forgery.
+//!
+//! A *compact* token has version 2, and its `Resume` has `packed` instead of `cursors`.
 
 use prost::Message as _;
 use thiserror::Error;
 
 use crate::id::ClusterId;
-use crate::v1::Resume;
+use crate::v1::{PackedCursors, Resume};
 
 const MAGIC: &[u8; 3] = b"BRT";
 const VERSION: u8 = 1;
+const VERSION_COMPACT: u8 = 2;
+/// Packing does not shorten fewer cursors.
+const PACKED_CURSORS_MIN: usize = 4;
 const CRC_LEN: usize = 4;
 
 /// Why bytes are not a valid resume token. A client cannot resume from them.
@@ -21,7 +26,7 @@ pub enum TokenError {
     #[error("not a resume token")]
     Magic,
     /// Another version of broky wrote the token.
-    #[error("resume token of version {0}; this is version {VERSION}")]
+    #[error("resume token of version {0}; this is version {VERSION_COMPACT}")]
     Version(u8),
     /// The token was cut or altered.
     #[error("damaged resume token: its checksum does not match")]
@@ -32,12 +37,24 @@ pub enum TokenError {
     Content,
 }
 
-/// Encodes a position as a token.
+impl Resume {
+    /// Replaces `cursors` by `packed`, unless they are few or unordered.
+    pub fn pack(&mut self) {
+        if self.cursors.len() >= PACKED_CURSORS_MIN
+            && let Some(packed) = PackedCursors::new(&self.cursors)
+        {
+            self.packed = Some(Box::new(packed));
+            self.cursors = Vec::new();
+        }
+    }
+}
+
+/// Encodes a position as a token. After [`Resume::pack`], the token is compact.
 #[must_use]
 pub fn encode_token(resume: &Resume) -> Vec<u8> {
     let mut token = Vec::with_capacity(MAGIC.len() + 1 + resume.encoded_len() + CRC_LEN);
     token.extend_from_slice(MAGIC);
-    token.push(VERSION);
+    token.push(if resume.packed.is_some() { VERSION_COMPACT } else { VERSION });
     resume.encode_raw(&mut token);
     let crc = crc32fast::hash(&token);
     token.extend_from_slice(&crc.to_le_bytes());
@@ -51,7 +68,7 @@ pub fn encode_token(resume: &Resume) -> Vec<u8> {
 pub fn decode_token(token: &[u8]) -> Result<Resume, TokenError> {
     let rest = token.strip_prefix(MAGIC).ok_or(TokenError::Magic)?;
     let (&version, rest) = rest.split_first().ok_or(TokenError::Magic)?;
-    if version != VERSION {
+    if version != VERSION && version != VERSION_COMPACT {
         return Err(TokenError::Version(version));
     }
     let (content, crc) = rest.split_last_chunk::<CRC_LEN>().ok_or(TokenError::Checksum)?;
@@ -59,7 +76,10 @@ pub fn decode_token(token: &[u8]) -> Result<Resume, TokenError> {
     if crc32fast::hash(token.get(..signed).unwrap_or_default()) != u32::from_le_bytes(*crc) {
         return Err(TokenError::Checksum);
     }
-    let resume = Resume::decode(content).map_err(|_| TokenError::Content)?;
+    let mut resume = Resume::decode(content).map_err(|_| TokenError::Content)?;
+    if let Some(packed) = resume.packed.take() {
+        resume.cursors = packed.unpack().ok_or(TokenError::Content)?;
+    }
     ClusterId::from_bytes(&resume.cluster_id).ok_or(TokenError::Content)?;
     Ok(resume)
 }
@@ -78,6 +98,19 @@ mod tests {
     fn token_round_trips() {
         let resume = decode_token(&token()).unwrap();
         assert_eq!(encode_token(&resume), token());
+    }
+
+    #[test]
+    fn compact_token_has_the_same_position_in_a_tenth_of_the_bytes() {
+        let cursor = |vbucket| Cursor { vbucket, lineage: 9 << 30, epoch: 7, offset: (9 << 50) + u64::from(vbucket) };
+        let cursors = (0..1_024).map(cursor).collect();
+        let resume = Resume { cluster_id: vec![9; 16].into(), cursors, ..Resume::default() };
+        let mut packed = resume.clone();
+        packed.pack();
+        let compact = encode_token(&packed);
+        assert_eq!(compact[..4], *b"BRT\x02", "an older client must refuse the token");
+        assert!(compact.len() * 10 < encode_token(&resume).len());
+        assert_eq!(decode_token(&compact), Ok(resume));
     }
 
     #[test]

@@ -15,7 +15,9 @@ use crate::message::{AsMessage, Message};
 use crate::producer::{Lanes, Producer, ProducerOptions, PushError, PushNumbers, Receipt, unary};
 use crate::request::{ReplyError, Request, Requests, reply};
 use crate::stream::ConfirmLimit;
-use crate::subscription::{MessageView, Opener, SubscribeError, SubscribeOptions, Subscription, Upstream};
+use crate::subscription::{
+    MessageView, Opener, SharedPositions, SubscribeError, SubscribeOptions, Subscription, Upstream,
+};
 use crate::sync::lock;
 use crate::topology::{Feed, Topology, TopologyError, TopologyWatch};
 use crate::transport::{Attempt, CallError, ConnectError, Dialing, Pool, ask_topology};
@@ -42,6 +44,7 @@ pub(crate) struct Shared {
     is_closed: AtomicBool,
     pub(crate) upgraded: Upgraded,
     pub(crate) orders: Orders,
+    pub(crate) positions: Arc<SharedPositions>,
     pub(crate) feed: Arc<Feed>,
     producers: Mutex<Vec<Weak<Lanes>>>,
     upstreams: Mutex<Vec<Weak<Upstream>>>,
@@ -58,6 +61,7 @@ impl Client {
             is_closed: AtomicBool::new(false),
             upgraded: Upgraded::default(),
             orders: Orders::default(),
+            positions: Arc::default(),
             producers: Mutex::default(),
             upstreams: Mutex::default(),
             members: Mutex::default(),

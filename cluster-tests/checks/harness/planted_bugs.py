@@ -36,6 +36,7 @@ BUGS_OF_GROUPS = (
     "eager-cursors",
     "keep-waiting",
 )
+BUGS_OF_CROWDS = ("early-checkpoint", "joint-skips-first")
 BUGS_OF_SHOP = ("due-by-wall-clock", "forget-leases", "forget-dead", "ignore-uncommitted", "read-own-copy", "read-unconfirmed")
 BUGS_OF_DESK = ("erode-backlog", "seek-drops-parked", "drop-by-age", "unfenced-delivery")
 BUGS_OF_CREW = ("blame-taken-neighbours", "suspects-stop-queue")
@@ -76,6 +77,7 @@ BUGS = (
     "reorder-part",
     "gaps-of-one-part",
     "overtake-old-lane",
+    *BUGS_OF_CROWDS,
     *BUGS_FOR_RULES,
 )
 # Few ordinary seeds show these bugs. With these options, about one in five does.
@@ -103,6 +105,7 @@ NO_ACCIDENTS = "voters=0 power_every_ms=0 desk_every_ms=0"
 DESK = f"{LIGHT} push_every_ms=500 link_bytes_per_ms=0 shop_every_ms=0 desk_every_ms=50 total_every_ms=0"
 CREW = f"{LIGHT} push_every_ms=500 shop_every_ms=0 crew_every_ms=50 total_every_ms=0 seconds=20"
 OPTIONS = {
+    **dict.fromkeys(BUGS_OF_CROWDS, f"{LIGHT} shop_every_ms=0 nodes=4 replicas=2 crowd=20 resubscribe_per_mille=100"),
     **dict.fromkeys(BUGS_OF_CREW, CREW),
     **dict.fromkeys(BUGS_OF_FAIR, f"{CREW} crew_fair=1 kill_every_ms=3000"),
     **dict.fromkeys(BUGS_OF_DESK, DESK),

@@ -16,6 +16,7 @@ mod expiry;
 mod open;
 mod progress;
 mod thin;
+mod waiting;
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{MapVersion, VBucketId};
@@ -25,11 +26,12 @@ use bytes::Bytes;
 pub use self::progress::ReaderProgress;
 pub use self::thin::Thinned;
 use crate::blocks::{Block, BlockSeq, Entry};
+use crate::checkpoint::Checkpoint;
 use crate::digest::Digests;
 use crate::evict::holders_of_evicted;
 use crate::feed::Feed;
 use crate::fill::{Filling, Range};
-use crate::interest::{Interests, Want, WantId};
+use crate::interest::{Interests, Want};
 use crate::matching::{Matcher, Matches};
 use crate::news::{Sources, has_news, turnover_bytes};
 use crate::node_info::{DeliveryConfig, NodeInfo};
@@ -44,6 +46,10 @@ use crate::work::Work;
 
 /// With fewer interests, a shared search of old blocks saves nothing.
 const SHARING_INTERESTS_MIN: usize = 4;
+/// A reader that finds this many messages before it catches up has a busy key, and would only pay for a shared search.
+const SHARING_MESSAGES_MAX: u64 = 256;
+/// A step wakes this many readers that then search the feed.
+const STEP_WAKES: usize = 8;
 
 /// The subscriptions to one shard, and the feed that they read.
 #[derive(Debug)]
@@ -57,6 +63,7 @@ pub struct Delivery {
     /// The memory of the new blocks that [`Delivery::take_turnover`] has not returned.
     turnover_bytes: usize,
     digests: Digests,
+    checkpoint: Checkpoint,
     /// Unsent requests for *history*: messages that other nodes stored before a subscription opened. The caller takes
     /// the requests with [`Delivery::take_fills`], and sends them to those nodes.
     fills: Vec<(SubscriptionId, Vec<(VBucketId, Range)>)>,
@@ -76,7 +83,9 @@ impl Delivery {
             readers: Readers::default(),
             sources: Sources::default(),
             turnover_bytes: 0,
-            digests: Digests::default(),
+            // That is enough for the messages since the latest cursors of a quiet reader.
+            digests: Digests::new(usize::try_from(config.cursor_interval_bytes / 16).unwrap_or(usize::MAX)),
+            checkpoint: Checkpoint::default(),
             fills: Vec::new(),
             relays: Relays::default(),
             retained: Retained::new(config.vbuckets),
@@ -117,6 +126,29 @@ impl Delivery {
     #[must_use]
     pub fn has_relays(&self) -> bool {
         !self.relays.is_empty()
+    }
+
+    /// The memory of the interests of other nodes, in bytes.
+    #[inline]
+    #[must_use]
+    pub fn relay_bytes(&self) -> usize {
+        self.relays.interest_bytes
+    }
+
+    /// Whether the caller must call [`Delivery::step`].
+    #[inline]
+    #[must_use]
+    pub fn has_steps(&self) -> bool {
+        let readers = &self.readers;
+        readers.review.is_some() || readers.is_review_due || !readers.to_wake.is_empty() || self.relays.has_closed()
+    }
+
+    /// Continues long work for one step: releases the interests of closed relays, begins waiting subscriptions, and
+    /// wakes readers that need no history.
+    pub fn step(&mut self, wake: &mut Vec<SubscriptionId>) {
+        self.relays.release_closed(&mut self.interests, &mut Work::default());
+        self.review_waiting(&mut Work::default(), wake);
+        wake.extend(std::iter::from_fn(|| self.readers.to_wake.pop_front()).take(STEP_WAKES));
     }
 
     /// The retained values: for each key and key_partition, the last committed message with `retain`.
@@ -195,10 +227,12 @@ impl Delivery {
         (self.turnover_bytes >= bytes_min).then(|| std::mem::take(&mut self.turnover_bytes))
     }
 
-    /// Makes the cursors of one source due, outside a round. The caller must wake the source.
+    /// Makes the cursors of one reader due. The caller must wake the reader.
     pub fn ask_cursors(&mut self, id: SubscriptionId) {
         self.feed.shared_cursors = None;
-        self.readers.at_mut(id).heartbeats.is_due = true;
+        let heartbeats = &mut self.readers.at_mut(id).heartbeats;
+        heartbeats.is_due = true;
+        heartbeats.has_asked = true;
     }
 
     /// Continues the round in which consumer groups get their cursors. With `is_new`, another round begins or follows.
@@ -238,17 +272,19 @@ impl Delivery {
 
     /// Like [`Delivery::poll`], as a part of a step that has done `work`. Adds the work of the poll.
     pub fn poll_within(&mut self, id: SubscriptionId, work: &mut Work) -> Poll<Framed> {
-        if work.is_enough() && self.has_more_to_search(id) || self.skip_unwanted(id, work) {
+        let shares_search = self.shares_search(id);
+        if work.is_enough() && self.has_more_to_search(id) || shares_search && self.skip_unwanted(id, work) {
             return Poll::Yield;
         }
-        let Self { info, feed, interests, readers, fills, retained, stats, .. } = self;
+        let Self { info, feed, checkpoint, interests, readers, fills, retained, stats, .. } = self;
         let Some(subscription) = readers.get_mut(id) else {
             return Poll::Ended(Refusal::new(ErrorCode::Unspecified, "the subscription is closed"));
         };
         let interest = interests.at_mut(subscription.interest);
         let mut unlimited = Work::unlimited();
         let work = if subscription.is_near_tail(interest, feed) { &mut unlimited } else { work };
-        Reader { id, subscription, interest, feed, retained, info, fills, stats, work }.poll()
+        Reader { id, subscription, interest, feed, checkpoint, retained, info, fills, stats, work, shares_search }
+            .poll()
     }
 
     /// Whether a poll may have to read blocks or values. A reader that keeps up must not wait for a later step.
@@ -260,13 +296,25 @@ impl Delivery {
         })
     }
 
-    /// Moves a consumer group, or another node, that resumes past old blocks that it does not want. Returns whether the search must go on in
-    /// the next poll.
+    /// Whether a reader searches old blocks, and gains from digests.
+    #[inline]
+    fn shares_search(&self, id: SubscriptionId) -> bool {
+        self.interests.len() >= SHARING_INTERESTS_MIN
+            && self.readers.get(id).is_some_and(|reader| {
+                let Position::Behind { next, .. } = reader.position else { return false };
+                let is_quiet = reader.progress.sent_while_behind() < SHARING_MESSAGES_MAX;
+                match reader.resuming {
+                    Some(_) => is_quiet || reader.is_source || !reader.is_local,
+                    None => is_quiet && reader.may_send() && !self.feed.blocks.remembers_matches(next),
+                }
+            })
+    }
+
+    /// Moves a reader past old blocks that it does not want. Returns whether the search must go on in the next poll.
     fn skip_unwanted(&mut self, id: SubscriptionId, work: &mut Work) -> bool {
-        let Some(reader) = self.readers.get_mut(id).filter(|it| it.is_source || !it.is_local) else { return false };
-        let is_reading = reader.confirmation.is_none() && reader.ended.is_none() && reader.filling.is_none();
+        let reader = self.readers.at_mut(id);
         let Position::Behind { next, skip: 0 } = reader.position else { return false };
-        if !is_reading || reader.resuming.is_none() || self.interests.len() < SHARING_INTERESTS_MIN {
+        if reader.confirmation.is_some() || reader.ended.is_some() || reader.filling.is_some() {
             return false;
         }
         if reader.search.as_ref().is_some_and(|search| search.seq == next) {
@@ -319,7 +367,7 @@ impl Delivery {
         if subscription.is_local {
             self.interests.remove_reader(subscription.interest);
         }
-        self.interests.release(subscription.interest);
+        self.interests.unsubscribe(subscription.interest);
     }
 
     /// Ends a subscription with the error `refusal`. If the frame that confirms the subscription is still queued, the
@@ -335,14 +383,6 @@ impl Delivery {
     /// messages.
     pub fn take_wants(&mut self) -> Vec<Want> {
         std::mem::take(&mut self.interests.wants)
-    }
-
-    /// Records that all leaders that relay vbuckets to this shard have confirmed the interest `want`. Starts the
-    /// subscriptions that waited for this.
-    pub fn confirm_want(&mut self, want: WantId, wake: &mut Vec<SubscriptionId>) {
-        if let Some(interest) = self.interests.confirm(want) {
-            self.begin_waiting_for(interest, wake);
-        }
     }
 
     /// Takes the unsent requests for *history*: messages that other nodes stored before a subscription opened. The
@@ -383,6 +423,15 @@ impl Delivery {
                 self.fills.push((id, unheard));
             }
             wake.push(id);
+        }
+    }
+
+    /// Records that a reader has missed nothing in these vbuckets, for which it has no stream of history. Hundreds of readers learn
+    /// that at once, so [`Delivery::step`] wakes them.
+    pub fn skip_fill(&mut self, id: SubscriptionId, vbuckets: &[VBucketId]) {
+        let filling = self.readers.get_mut(id).and_then(|subscription| subscription.filling.as_mut());
+        if filling.is_some_and(|filling| filling.skip(vbuckets)) {
+            self.readers.to_wake.push_back(id);
         }
     }
 

@@ -172,6 +172,18 @@ impl Filling {
         unheard
     }
 
+    /// Completes the history of vbuckets that have no stream. Returns whether the reader has work now.
+    pub(crate) fn skip(&mut self, vbuckets: &[VBucketId]) -> bool {
+        if self.is_unconfirmed || !self.queue.is_empty() {
+            self.queue.push_back(Queued::End(vbuckets.to_vec(), true));
+            return true;
+        }
+        for vbucket in vbuckets {
+            self.lacking.remove(vbucket);
+        }
+        self.lacking.is_empty()
+    }
+
     /// Returns the start positions for the subscription's confirmation. `None` until all leaders have reported theirs.
     fn confirm(&mut self) -> Option<Vec<v1::Cursor>> {
         for (vbucket, range) in &self.lacking {

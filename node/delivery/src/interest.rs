@@ -4,7 +4,8 @@
 //! For example, ten thousand subscribers of the same key have one interest. A block is matched, gathered and framed for
 //! it once, and each subscriber gets a reference to the same bytes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Token, VBucketCount, VBucketId};
@@ -12,6 +13,7 @@ use broky_proto::limits::{KEY_PARTITIONS_MAX, PATTERNS_MAX};
 use broky_proto::v1::{ErrorCode, Open};
 use broky_proto::wire::Fields;
 use bytes::Bytes;
+use rustc_hash::FxHashMap;
 use slab::Slab;
 
 use crate::blocks::{Block, BlockSeq};
@@ -36,6 +38,7 @@ impl InterestKey {
     pub(crate) fn new(mut patterns: Vec<Pattern>, mut key_partitions: Vec<Bytes>) -> Self {
         patterns.sort_unstable();
         patterns.dedup();
+        patterns.shrink_to_fit();
         key_partitions.sort_unstable();
         key_partitions.dedup();
         Self { patterns, key_partitions }
@@ -69,7 +72,9 @@ impl InterestKey {
                 Refusal::new(ErrorCode::BadPattern, format!("pattern {text:?}: {error}"))
             })
         });
-        Ok(Self::new(patterns.collect::<Result<_, _>>()?, key_partitions.to_vec()))
+        // A slice would keep the whole buffer of the request.
+        let key_partitions = key_partitions.iter().map(|it| Bytes::copy_from_slice(it)).collect();
+        Ok(Self::new(patterns.collect::<Result<_, _>>()?, key_partitions))
     }
 
     /// The patterns, in canonical form.
@@ -87,6 +92,21 @@ impl InterestKey {
     #[must_use]
     pub fn to_parts(&self) -> (Vec<Bytes>, Vec<Bytes>) {
         (self.patterns().map(Bytes::from).collect(), self.key_partitions.clone())
+    }
+
+    /// The parsed patterns.
+    #[must_use]
+    pub fn parsed_patterns(&self) -> &[Pattern] {
+        &self.patterns
+    }
+
+    /// About the memory that one shard needs for this interest.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        const INTEREST_BYTES: usize = 320;
+        const FILTER_BYTES: usize = 192;
+        let pattern_len = |it: &Pattern| it.literal_prefix().len() + it.middle().len() + it.literal_suffix().len();
+        let lengths = self.patterns.iter().map(pattern_len).chain(self.key_partitions.iter().map(Bytes::len));
+        INTEREST_BYTES + lengths.map(|len| FILTER_BYTES + 3 * len).sum::<usize>()
     }
 
     /// The vbuckets that can hold wanted messages; `None` when every vbucket can.
@@ -127,10 +147,13 @@ pub enum Want {
 /// An interest with at least this many patterns gets its own pattern index. A reader that is far behind checks each old
 /// message against its interest. Without the index, that check would try every pattern.
 const OWN_INDEX_PATTERNS_MIN: usize = 16;
+/// At most this many interests are listed under one token. Further ones are found by their patterns. So a message visits few
+/// interests, whether many of them have the same pattern or the same key_partition.
+const TOKEN_INTERESTS_MAX: usize = 4;
 
 #[derive(Debug)]
 pub(crate) struct Interest {
-    pub(crate) key: InterestKey,
+    pub(crate) key: Arc<InterestKey>,
     /// The upper half of this interest's [`WantId`]. It keeps the `WantId` unique when an `InterestId` is reused.
     ///
     /// It changes when the last local subscription ends, which withdraws the request to relay matching messages. If a
@@ -139,19 +162,27 @@ pub(crate) struct Interest {
     /// Counts the interests of the shard in the order of their creation.
     pub(crate) serial: u64,
     tokens: Vec<Token>,
+    /// Whether `Interests::by_token` lists the interest.
+    is_by_token: bool,
     /// The vbuckets that can hold wanted messages; `None` when every vbucket can.
     pub(crate) vbuckets: Option<Vec<VBucketId>>,
     /// An index that quickly tells whether any pattern matches a key. Only interests with many patterns have it.
-    own_index: Option<PatternIndex<()>>,
+    own_index: Option<Box<PatternIndex<()>>>,
     /// Number of subscriptions and relays with this interest.
     users: u32,
     /// Number of local subscriptions that have this interest. Unlike `users`, it excludes relays to other nodes.
     readers: u32,
+    /// Number of users that are relays.
+    pub(crate) relays: u32,
+    /// Whether a consumer group has had this interest. No leader may refuse it then.
+    pub(crate) has_source: bool,
+    /// Why the local subscriptions must end: a leader has refused the interest.
+    pub(crate) refusal: Option<Box<Refusal>>,
     /// Whether all leaders that relay vbuckets to this shard have confirmed the interest. Until then, they omit its
     /// messages.
     pub(crate) is_confirmed: bool,
     /// The first block that arrived after this interest was created.
-    since: BlockSeq,
+    pub(crate) since: BlockSeq,
     /// The readers that have read the whole feed. The next block with a matching message wakes them.
     live: Vec<SubscriptionId>,
     /// Number of messages that matched since the interest was created.
@@ -214,10 +245,10 @@ impl Interest {
     /// Whether the interest wants a stored message. `scratch` is temporary space for the index lookup; its contents do
     /// not matter.
     pub(crate) fn wants(&self, message: &[u8], fields: &Fields, scratch: &mut Vec<()>) -> bool {
-        let key = fields.key.of(message);
-        if !self.wants_partition_of(message, fields) {
-            return false;
-        }
+        self.wants_partition_of(message, fields) && self.wants_key(fields.key.of(message), scratch)
+    }
+
+    fn wants_key(&self, key: &[u8], scratch: &mut Vec<()>) -> bool {
         match &self.own_index {
             Some(index) => {
                 scratch.clear();
@@ -248,9 +279,13 @@ pub fn effective_partition<'a>(message: &'a [u8], fields: &Fields) -> &'a [u8] {
 pub(crate) struct Interests {
     vbuckets: VBucketCount,
     table: Slab<Interest>,
-    by_key: BTreeMap<InterestKey, InterestId>,
-    /// Finds interests by the key of a message. It lacks the interests in `match_all`.
+    by_key: BTreeMap<Arc<InterestKey>, InterestId>,
+    /// The interests that have a subscription, under each of their vbuckets. `None` stands for all vbuckets.
+    subscribed: BTreeSet<(Option<VBucketId>, InterestId)>,
+    /// Finds interests by the key of a message. It lacks the interests in `match_all` and `by_token`.
     index: PatternIndex<InterestId>,
+    /// Finds interests with key_partitions by the token of a message.
+    by_token: FxHashMap<Token, Vec<InterestId>>,
     /// Interests that want every message except those with system keys. They need no lookup by key.
     pub(crate) match_all: Vec<InterestId>,
     generation: u32,
@@ -266,7 +301,9 @@ impl Interests {
             vbuckets,
             table: Slab::new(),
             by_key: BTreeMap::new(),
+            subscribed: BTreeSet::new(),
             index: PatternIndex::default(),
+            by_token: FxHashMap::default(),
             match_all: Vec::new(),
             generation: 0,
             serial: 0,
@@ -289,12 +326,32 @@ impl Interests {
 
     /// Whether matching a block needs the keys of its messages. It does not if every interest wants the whole block.
     pub(crate) fn needs_entries(&self, block: &Block) -> bool {
-        !self.index.is_empty() || (block.has_system && !self.match_all.is_empty())
+        !self.index.is_empty() || !self.by_token.is_empty() || (block.has_system && !self.match_all.is_empty())
     }
 
-    /// Finds the interests that have a pattern matching `key`, and appends them to `found`. Ignores their
-    /// key_partitions. Omits the interests that want all messages (`*`), unless `has_match_all` is true.
-    pub(crate) fn find(&self, key: &[u8], has_match_all: bool, found: &mut Vec<InterestId>) {
+    /// Whether a relay has this interest.
+    pub(crate) fn is_relayed(&self, key: &InterestKey) -> bool {
+        self.by_key.get(key).is_some_and(|id| self.at(*id).relays > 0)
+    }
+
+    /// Finds the interests that may want a message, and appends them to `found`. Each has a matching pattern, but the caller must
+    /// check its key_partitions. Omits the interests that want all messages (`*`), unless `has_match_all` is true.
+    pub(crate) fn find(&self, key: &[u8], key_partition: &[u8], has_match_all: bool, found: &mut Vec<InterestId>) {
+        self.find_by_key(key, has_match_all, found);
+        if !self.by_token.is_empty() {
+            found.extend(self.find_by_token(key, Token::of(key_partition, key)));
+        }
+    }
+
+    /// The results of [`Interests::find`] that [`Interests::find_by_key`] lacks.
+    #[inline]
+    pub(crate) fn find_by_token(&self, key: &[u8], token: Token) -> impl Iterator<Item = InterestId> {
+        let listed = self.by_token.get(&token).map_or(&[][..], Vec::as_slice);
+        listed.iter().copied().filter(move |id| self.at(*id).wants_key(key, &mut Vec::new()))
+    }
+
+    /// The results of [`Interests::find`] that depend only on the key.
+    pub(crate) fn find_by_key(&self, key: &[u8], has_match_all: bool, found: &mut Vec<InterestId>) {
         self.index.matches(key, found);
         if has_match_all && !crate::pattern::is_system_key(key) {
             found.extend_from_slice(&self.match_all);
@@ -311,8 +368,37 @@ impl Interests {
         self.table.len()
     }
 
-    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut Interest> {
-        self.table.iter_mut().map(|(_, interest)| interest)
+    /// The interests of the subscriptions that read a vbucket.
+    pub(crate) fn subscribed_to(&self, vbucket: VBucketId) -> Vec<InterestId> {
+        let under = |entry| self.subscribed.range((entry, InterestId(0))..=(entry, InterestId(u32::MAX)));
+        under(None).chain(under(Some(vbucket))).map(|(_, id)| *id).collect()
+    }
+
+    /// Like [`Interests::acquire`], for a subscription.
+    pub(crate) fn subscribe(&mut self, key: InterestKey, tail: BlockSeq) -> InterestId {
+        let id = self.acquire(key, tail);
+        for entry in self.entries_of_only_subscription(id) {
+            self.subscribed.insert((entry, id));
+        }
+        id
+    }
+
+    /// Like [`Interests::release`], for a subscription.
+    pub(crate) fn unsubscribe(&mut self, id: InterestId) {
+        for entry in self.entries_of_only_subscription(id) {
+            self.subscribed.remove(&(entry, id));
+        }
+        self.release(id);
+    }
+
+    /// The entries of an interest in `subscribed`. Empty while it has several subscriptions.
+    fn entries_of_only_subscription(&self, id: InterestId) -> Vec<Option<VBucketId>> {
+        let interest = self.at(id);
+        match &interest.vbuckets {
+            _ if interest.users - interest.relays > 1 => Vec::new(),
+            Some(vbuckets) => vbuckets.iter().copied().map(Some).collect(),
+            None => vec![None],
+        }
     }
 
     fn next_generation(&mut self) -> u32 {
@@ -326,7 +412,7 @@ impl Interests {
         let interest = self.at_mut(id);
         interest.readers += 1;
         if interest.readers == 1 {
-            let want = Want::Begun(WantId::new(id, interest.generation), interest.key.clone());
+            let want = Want::Begun(WantId::new(id, interest.generation), InterestKey::clone(&interest.key));
             self.wants.push(want);
         }
     }
@@ -341,19 +427,18 @@ impl Interests {
         interest.readers -= 1;
         if interest.readers == 0 {
             interest.is_confirmed = false;
+            interest.refusal = None;
             let generation = std::mem::replace(&mut interest.generation, next);
             self.wants.push(Want::Ended(WantId::new(id, generation)));
         }
     }
 
-    /// Records that the leaders have confirmed an interest. `None` if the shard has withdrawn the interest in the
-    /// meantime.
-    pub(crate) fn confirm(&mut self, want: WantId) -> Option<InterestId> {
+    /// The interest that the shard has sent to leaders. `None` if the shard has withdrawn it in the meantime.
+    pub(crate) fn of_want(&self, want: WantId) -> Option<InterestId> {
         #[expect(clippy::cast_possible_truncation, reason = "the lower half is the place in the table")]
         let id = InterestId(want.0 as u32);
-        let interest = self.table.get_mut(id.0 as usize);
-        interest.filter(|interest| WantId::new(id, interest.generation) == want)?.is_confirmed = true;
-        Some(id)
+        let interest = self.table.get(id.0 as usize)?;
+        (WantId::new(id, interest.generation) == want).then_some(id)
     }
 
     /// Adds one user (a subscription or a relay) to the interest with these patterns and key_partitions. Creates the
@@ -363,12 +448,16 @@ impl Interests {
             self.at_mut(id).users += 1;
             return id;
         }
+        let key = Arc::new(key);
         let mut tokens: Vec<Token> = key.key_partitions.iter().map(|kp| Token::of(kp, kp)).collect();
         tokens.sort_unstable();
+        tokens.dedup();
+        let has_room = |token| self.by_token.get(token).is_none_or(|listed| listed.len() < TOKEN_INTERESTS_MAX);
+        let is_by_token = !tokens.is_empty() && tokens.iter().all(has_room);
         let own_index = (key.patterns.len() >= OWN_INDEX_PATTERNS_MIN).then(|| {
             let mut index = PatternIndex::default();
             key.patterns.iter().for_each(|pattern| index.insert(pattern, ()));
-            index
+            Box::new(index)
         });
         self.serial += 1;
         let interest = Interest {
@@ -376,10 +465,14 @@ impl Interests {
             key: key.clone(),
             generation: self.next_generation(),
             tokens,
+            is_by_token,
             vbuckets: key.vbuckets(self.vbuckets),
             own_index,
             users: 1,
             readers: 0,
+            relays: 0,
+            has_source: false,
+            refusal: None,
             is_confirmed: false,
             live: Vec::new(),
             since: tail,
@@ -390,6 +483,10 @@ impl Interests {
         let id = InterestId(self.table.insert(interest) as u32);
         if is_match_all {
             self.match_all.push(id);
+        } else if is_by_token {
+            for token in self.at(id).tokens.clone() {
+                self.by_token.entry(token).or_default().push(id);
+            }
         } else {
             key.patterns.iter().for_each(|pattern| self.index.insert(pattern, id));
         }
@@ -408,10 +505,44 @@ impl Interests {
         self.by_key.remove(&interest.key);
         if interest.is_match_all() {
             self.match_all.retain(|other| *other != id);
+        } else if interest.is_by_token {
+            for token in &interest.tokens {
+                let Some(listed) = self.by_token.get_mut(token) else { unreachable!("{id:?} is not listed") };
+                listed.retain(|other| *other != id);
+                if listed.is_empty() {
+                    self.by_token.remove(token);
+                }
+            }
         } else {
             for pattern in &interest.key.patterns {
                 self.index.remove(pattern, id);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn message_visits_one_interest_among_many_with_its_pattern_or_its_key_partition() {
+        for users in [100, 1_000, 10_000] {
+            let mut interests = Interests::new(VBucketCount::new(4).unwrap());
+            let mut add = |pattern: String, partition: String| {
+                interests.acquire(InterestKey::parse(&[pattern.into()], &[partition.into()]).unwrap(), BlockSeq(0))
+            };
+            let ids: Vec<_> = (0..users)
+                .map(|user| [add("*".into(), format!("p{user}")), add(format!("k{user}"), "all".into())])
+                .collect();
+            for user in [0, users - 1] {
+                let mut found = Vec::new();
+                interests.find(b"chat", format!("p{user}").as_bytes(), true, &mut found);
+                interests.find(format!("k{user}").as_bytes(), b"all", true, &mut found);
+                assert_eq!(found, ids[user]);
+            }
+            ids.into_iter().flatten().for_each(|id| interests.release(id));
+            assert!(interests.by_token.is_empty() && interests.index.is_empty());
         }
     }
 }

@@ -9,8 +9,10 @@
 
 #![deny(missing_docs)]
 
+mod asked;
 mod block_index;
 mod blocks;
+mod checkpoint;
 mod chunked;
 mod delivery;
 mod digest;
@@ -36,6 +38,7 @@ mod search;
 mod selector;
 mod start;
 mod stats;
+mod stems;
 mod subscription;
 mod tally;
 mod view;

@@ -3,7 +3,9 @@
 //! They are kept for *stretches* of vbuckets, with the cursors already encoded. A change of a vbucket discards its stretch.
 //! So an opening works only on the stretches that have changed since the previous one.
 
+use broky_proto::frame;
 use broky_proto::id::{VBucketCount, VBucketId};
+use bytes::Bytes;
 use prost::Message as _;
 
 use crate::view::View;
@@ -64,4 +66,14 @@ impl Stretch {
             assert!(encoded.is_ok(), "a vector has no room for a cursor");
         }
     }
+}
+
+/// A framed delivery with these encoded `fields`, and then the cursors.
+pub(crate) fn frame_with_cursors(fields: &[u8], stretches: &[Stretch]) -> Bytes {
+    let len = fields.len() + stretches.iter().map(|stretch| stretch.cursors.len()).sum::<usize>();
+    let mut framed = Vec::with_capacity(frame::PREFIX_LEN + len);
+    framed.extend_from_slice(&frame::prefix(len));
+    framed.extend_from_slice(fields);
+    stretches.iter().for_each(|stretch| framed.extend_from_slice(&stretch.cursors));
+    framed.into()
 }

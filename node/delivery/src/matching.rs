@@ -212,11 +212,11 @@ impl Matcher {
             if number == 0 || deciding != previous {
                 previous = deciding;
                 self.found.clear();
-                interests.find(key, block.has_system, &mut self.found);
+                interests.find_by_key(key, block.has_system, &mut self.found);
             }
-            for interest in &self.found {
-                if wants_partition(interests, *interest, block, entry) {
-                    self.hits.push((*interest, number));
+            for interest in self.found.iter().copied().chain(interests.find_by_token(key, entry.token)) {
+                if wants_partition(interests, interest, block, entry) {
+                    self.hits.push((interest, number));
                 }
             }
         }

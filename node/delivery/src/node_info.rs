@@ -6,7 +6,7 @@ use broky_proto::id::{ClusterId, Incarnation, MapVersion, Offset, VBucketCount};
 use broky_proto::v1::{self, ErrorCode};
 use bytes::Bytes;
 
-use crate::live::Stretch;
+use crate::live::{Stretch, frame_with_cursors};
 
 /// Settings of a [`crate::Delivery`], fixed at its start.
 #[derive(Clone, Debug)]
@@ -57,6 +57,7 @@ impl NodeInfo {
             node_incarnation: self.config.incarnation.0,
             wants_progress: true,
             knows_latest: true,
+            knows_packed: true,
         });
         frame::encode(&v1::Delivery { gaps, cursors, confirmed, ..v1::Delivery::default() })
     }
@@ -65,12 +66,7 @@ impl NodeInfo {
     /// subscription's home join the parts without decoding them.
     pub(crate) fn live_confirmation(&self, stretches: &[Stretch]) -> Bytes {
         let confirmed = self.confirmation(Vec::new(), Vec::new()).slice(frame::PREFIX_LEN..);
-        let len = confirmed.len() + stretches.iter().map(|stretch| stretch.cursors.len()).sum::<usize>();
-        let mut framed = Vec::with_capacity(frame::PREFIX_LEN + len);
-        framed.extend_from_slice(&frame::prefix(len));
-        framed.extend_from_slice(&confirmed);
-        stretches.iter().for_each(|stretch| framed.extend_from_slice(&stretch.cursors));
-        framed.into()
+        frame_with_cursors(&confirmed, stretches)
     }
 
     /// Checks that a resume position is from this cluster.

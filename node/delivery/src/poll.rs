@@ -17,10 +17,12 @@ use broky_proto::vbucket_map::VBucketMap;
 use bytes::Bytes;
 
 use crate::blocks::{ArenaId, BlockSeq, Slot};
+use crate::checkpoint::Checkpoint;
 use crate::evict::resume_overtaken;
 use crate::feed::{Feed, vbucket_of};
 use crate::fill::{Filled, Range};
 use crate::interest::Interest;
+use crate::live::frame_with_cursors;
 use crate::matching::{frame_pieces, scan_stored};
 use crate::node_info::NodeInfo;
 use crate::retained::Retained;
@@ -107,12 +109,15 @@ pub(crate) struct Reader<'a> {
     pub(crate) subscription: &'a mut Subscription,
     pub(crate) interest: &'a mut Interest,
     pub(crate) feed: &'a mut Feed,
+    pub(crate) checkpoint: &'a mut Checkpoint,
     pub(crate) retained: &'a Retained,
     pub(crate) info: &'a NodeInfo,
     /// Requests for history (messages from before a subscription opened). The caller has to send them to other nodes.
     pub(crate) fills: &'a mut Vec<(SubscriptionId, Vec<(VBucketId, Range)>)>,
     pub(crate) stats: &'a mut DeliveryStats,
     pub(crate) work: &'a mut Work,
+    /// Whether the next poll can skip blocks by their [digests](crate::digest).
+    pub(crate) shares_search: bool,
 }
 
 impl Reader<'_> {
@@ -134,6 +139,9 @@ impl Reader<'_> {
         }
         if let Some(ended) = &self.subscription.ended {
             return Poll::Ended(ended.clone());
+        }
+        if let Some(refusal) = self.interest.refusal.as_deref().filter(|_| self.subscription.is_local) {
+            return Poll::Ended(refusal.clone());
         }
         if self.subscription.opening.is_some() {
             return Poll::Pending;
@@ -167,14 +175,18 @@ impl Reader<'_> {
         // and the client resumes from them. After a reconnect, a reader that is behind would skip messages. A reader
         // that has already read further at another node would get duplicates.
         let is_due = subscription.heartbeats.is_due;
-        subscription.heartbeats.is_due &= subscription.is_source;
+        subscription.heartbeats.is_due &= subscription.is_source || subscription.heartbeats.has_asked;
         if !is_due
-            || !subscription.is_live()
+            || !(subscription.is_live() || subscription.client != 0 && Bug::EarlyCheckpoint.is_planted())
             || subscription.is_done
             || subscription.resuming.is_some()
             || subscription.filling.is_some()
         {
             return None;
+        }
+        if subscription.client != 0 && self.interest.vbuckets.is_none() {
+            let Subscription { client, heartbeats, .. } = subscription;
+            return Some(self.checkpoint.frame_for(*client, heartbeats, self.feed, &self.info.config));
         }
         subscription.heartbeats =
             Heartbeats { cursors_at_bytes: self.feed.blocks.bytes_total, ..Heartbeats::default() };
@@ -183,8 +195,11 @@ impl Reader<'_> {
         if let Some((_, framed)) = self.feed.shared_cursors.as_ref().filter(|(at, _)| is_shared && *at == tail) {
             return Some(framed.clone());
         }
-        let cursors = self.feed.cursors(self.interest, |_, view| view.seen().end());
-        let framed = frame::encode(&v1::Delivery { cursors, ..v1::Delivery::default() });
+        if self.interest.vbuckets.is_some() {
+            let cursors = self.feed.cursors(self.interest, |_, view| view.seen().end());
+            return Some(frame::encode(&v1::Delivery { cursors, ..v1::Delivery::default() }));
+        }
+        let framed = frame_with_cursors(&[], self.feed.live_start());
         if is_shared {
             self.feed.shared_cursors = Some((tail, framed.clone()));
         }
@@ -209,10 +224,12 @@ impl Reader<'_> {
     fn read_on(&mut self, mut next: BlockSeq, mut skip: u32) -> Poll<Framed> {
         let first = self.feed.at_or_after(next);
         let tail = self.feed.tail();
+        // Digests help only at the start of a block. A reader whose steps all end inside blocks would never get there.
+        let ends_with_block = self.shares_search && self.subscription.search.as_ref().is_some_and(|it| it.seq == first);
         loop {
             next = self.feed.at_or_after(next);
             // Each poll enters one block. Otherwise digests could use up all steps of a reader.
-            if first < next && next < tail && self.work.is_enough() {
+            if first < next && next < tail && (self.work.is_enough() || ends_with_block) {
                 self.subscription.set_behind(next, skip);
                 return Poll::Yield;
             }
@@ -362,10 +379,10 @@ impl Reader<'_> {
             return Read::Nothing;
         }
         let may_be_whole = resuming.is_none() && skip == 0;
-        if is_matched && may_be_whole {
+        if is_matched && slot.kind != Kind::Hidden {
             let Some(matches) = slot.matches.as_mut() else { return Read::Nothing };
             let Some((at, messages)) = matches.find(subscription.interest) else { return Read::Nothing };
-            if u64::from(messages) <= allowance {
+            if may_be_whole && u64::from(messages) <= allowance {
                 let is_copy = messages != slot.block.messages;
                 let wanted = matches.wanted(at, &slot.block);
                 source.note_gathered(wanted.gathered_bytes);

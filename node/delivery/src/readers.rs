@@ -1,6 +1,6 @@
 //! The subscriptions of one shard.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use broky_proto::error::Refusal;
@@ -15,7 +15,7 @@ use crate::subscription::{Position, Subscription, SubscriptionId};
 /// [`crate::Delivery::handle_heartbeat`] triggers the heartbeats of one slot.
 pub const HEARTBEAT_SLOTS: usize = 8;
 /// A reader that has caught up gets its cursors at least once in this many heartbeat periods, if a block has arrived.
-const CURSORS_EVERY_HEARTBEATS: u32 = 60;
+pub(crate) const CURSORS_EVERY_HEARTBEATS: u32 = 60;
 
 #[derive(Default, Debug)]
 pub(crate) struct Readers {
@@ -27,6 +27,14 @@ pub(crate) struct Readers {
     /// Subscriptions that cannot start yet, because a vbucket that may hold matching messages is not readable. Also
     /// those whose interest a relaying leader has not confirmed yet.
     pub(crate) waiting: BTreeSet<(InterestId, SubscriptionId)>,
+    /// The entry of `waiting` at which their review continues. `None` while no review runs.
+    pub(crate) review: Option<(InterestId, SubscriptionId)>,
+    /// Whether another review must follow, because a vbucket has changed meanwhile.
+    pub(crate) is_review_due: bool,
+    /// The readers that later steps wake. Some may be closed.
+    pub(crate) to_wake: VecDeque<SubscriptionId>,
+    /// Includes each reader that has `resuming` or `filling`.
+    pub(crate) catching_up: BTreeSet<SubscriptionId>,
     /// The waiting subscriptions that begin only when readers see these vbuckets up to these offsets.
     pub(crate) behind: BTreeMap<SubscriptionId, Vec<(VBucketId, Offset)>>,
     /// Includes each reader that can still need a block before `lagging_before`. Evictions visit only these readers.
@@ -48,6 +56,7 @@ impl Readers {
     pub(crate) fn remove(&mut self, id: SubscriptionId) -> Option<Subscription> {
         self.waiting.remove(&(self.get(id)?.interest, id));
         self.behind.remove(&id);
+        self.catching_up.remove(&id);
         self.lagging.remove(&id);
         Some(self.table.remove(id.index()).1)
     }
@@ -138,6 +147,23 @@ impl Readers {
                 wake.push(id_of(index, *generation));
             }
         }
+    }
+
+    /// Like [`Readers::end_where`], but visits only the readers that have `resuming` or `filling`.
+    pub(crate) fn end_catching_up(
+        &mut self,
+        refusal: &Refusal,
+        wake: &mut Vec<SubscriptionId>,
+        mut is_selected: impl FnMut(&Subscription) -> bool,
+    ) {
+        self.catching_up.retain(|id| {
+            let Some((_, reader)) = self.table.get_mut(id.index()) else { unreachable!("{id:?} is closed") };
+            if is_selected(reader) {
+                reader.ended = Some(refusal.clone());
+                wake.push(*id);
+            }
+            reader.ended.is_none() && (reader.resuming.is_some() || reader.filling.is_some())
+        });
     }
 
     /// Ends the selected subscriptions with the same refusal, and adds their readers to `wake`.

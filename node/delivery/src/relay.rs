@@ -17,17 +17,20 @@ use broky_proto::v1::{self, GapReason};
 use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::Fields;
 use bytes::Bytes;
-use rustc_hash::{FxHashMap, FxHashSet};
 use slab::Slab;
 
+use crate::asked::Asked;
 use crate::blocks::{Block, BlockSeq, Slot};
 use crate::feed::{Feed, gap};
-use crate::interest::{Interest, InterestId, InterestKey, Interests};
+use crate::interest::{InterestId, InterestKey, Interests};
 use crate::matching::{Found, Matches, frame_pieces, pieces_of};
 use crate::news::has_news;
 use crate::stats::DeliveryStats;
 use crate::view::{History, Kind};
 use crate::work::Work;
+
+/// The memory of one entry of [`Asked`].
+const NAME_BYTES: usize = 48;
 
 /// Identifies a *relay*: another node that reads messages from this node, for its own subscribers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -52,6 +55,8 @@ pub enum Relayed {
     /// Confirms a new interest: from now on, the relay receives the matching messages. The first field is the relay's
     /// id for the interest. The second lists offsets to skip, as in [`Relayed::Passed`].
     Wanted(u64, Vec<Span>),
+    /// This node has no memory for the relay's interest with this id.
+    Refused(u64),
     /// Tells the relay to skip these offsets, because they hold no message that the relay wants. The second field says
     /// whether consumer groups at the relay need new cursors for the offsets since the previous such frame.
     Passed(Vec<Span>, News),
@@ -84,9 +89,10 @@ struct Watched {
 
 #[derive(Debug)]
 struct Relay {
-    interests: FxHashMap<u64, InterestId>,
-    asked: FxHashSet<InterestId>,
+    asked: Asked,
     watched: VBucketMap<Option<Watched>>,
+    /// False when the relay knows all skipped offsets.
+    has_unreported: bool,
     /// The block that the relay reads next.
     next: BlockSeq,
     /// The value of `Blocks::evictions` when the relay last looked for missed offsets.
@@ -103,9 +109,38 @@ pub(crate) struct Relays {
     table: Slab<Relay>,
     /// Relays that waited for a new block or a notice, and now have something to read.
     woken: Vec<RelayId>,
+    /// The interests of closed relays, until [`Relays::release_closed`] has released them.
+    closed: Vec<Asked>,
+    /// The memory of the interests of all relays.
+    pub(crate) interest_bytes: usize,
 }
 
 impl Relays {
+    pub(crate) fn has_closed(&self) -> bool {
+        !self.closed.is_empty()
+    }
+
+    /// Releases interests of closed relays, for one step.
+    pub(crate) fn release_closed(&mut self, interests: &mut Interests, work: &mut Work) {
+        while !work.is_enough()
+            && let Some(asked) = self.closed.last_mut()
+        {
+            let Some(interest) = asked.pop() else {
+                self.closed.pop();
+                continue;
+            };
+            work.count_patterns(interests.at(interest).key.patterns.len());
+            self.release(interest, interests);
+        }
+    }
+
+    fn release(&mut self, id: InterestId, interests: &mut Interests) {
+        let interest = interests.at_mut(id);
+        interest.relays -= 1;
+        self.interest_bytes -= NAME_BYTES + if interest.relays == 0 { interest.key.heap_bytes() } else { 0 };
+        interests.release(id);
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.table.is_empty()
     }
@@ -163,8 +198,8 @@ impl RelayHandler<'_> {
     /// Adds another node as a reader.
     pub fn open(&mut self) -> RelayId {
         RelayId(self.relays.table.insert(Relay {
-            interests: FxHashMap::default(),
-            asked: FxHashSet::default(),
+            asked: Asked::default(),
+            has_unreported: false,
             watched: self.feed.per_vbucket(|_| None),
             next: self.feed.tail(),
             evictions: 0,
@@ -174,10 +209,12 @@ impl RelayHandler<'_> {
         }))
     }
 
-    /// Removes a relay (another node that reads here) and its interests.
+    /// Removes a relay (another node that reads here) and its interests. Many interests need
+    /// [more steps](crate::Delivery::step).
     pub fn close(&mut self, RelayId(at): RelayId) {
         let Some(relay) = self.relays.table.try_remove(at) else { return };
-        relay.asked.into_iter().for_each(|interest| self.interests.release(interest));
+        self.relays.closed.push(relay.asked);
+        self.relays.release_closed(self.interests, &mut Work::default());
     }
 
     /// Returns the relays that have become ready since the last call. The caller must poll each of them.
@@ -191,22 +228,34 @@ impl RelayHandler<'_> {
         self.remove_interest(id, name);
         let Some(relay) = self.relays.table.get_mut(id.0) else { return };
         let interest = self.interests.acquire(key, self.feed.tail());
-        relay.interests.insert(name, interest);
-        if !relay.asked.insert(interest) {
-            // The relay already has this interest under another `name`. Keep only one reference per relay.
-            self.interests.release(interest);
-        }
+        let added = self.interests.at_mut(interest);
+        added.relays += 1;
+        self.relays.interest_bytes += NAME_BYTES + if added.relays == 1 { added.key.heap_bytes() } else { 0 };
+        relay.asked.insert(name, interest, added.since);
         let passed = relay.pass();
         relay.control.push_back(Relayed::Wanted(name, passed));
         self.relays.wake(id);
     }
 
+    /// Whether the interests of all relays fit into `room_bytes` with this one. One that another relay has always fits, so that
+    /// a subscriber can change its node.
+    #[must_use]
+    pub fn has_room_for(&self, key: &InterestKey, room_bytes: usize) -> bool {
+        self.relays.interest_bytes + NAME_BYTES + key.heap_bytes() <= room_bytes || self.interests.is_relayed(key)
+    }
+
+    /// Tells a relay that this node has no memory for its interest with this number.
+    pub fn refuse_interest(&mut self, id: RelayId, name: u64) {
+        if let Some(relay) = self.relays.table.get_mut(id.0) {
+            relay.queue(id, Relayed::Refused(name), &mut self.relays.woken);
+        }
+    }
+
     /// Removes the interest with this number from a relay.
     pub fn remove_interest(&mut self, id: RelayId, name: u64) {
         let Some(relay) = self.relays.table.get_mut(id.0) else { return };
-        let Some(interest) = relay.interests.remove(&name) else { return };
-        if !relay.interests.values().any(|other| *other == interest) && relay.asked.remove(&interest) {
-            self.interests.release(interest);
+        if let Some(interest) = relay.asked.remove(name) {
+            self.relays.release(interest, self.interests);
         }
     }
 
@@ -316,7 +365,7 @@ impl Relay {
 
     /// Whether a message of a block matches one of the relay's interests.
     fn asks_for(&self, matches: &Matches) -> bool {
-        matches.interests().any(|interest| self.asked.contains(&interest))
+        matches.interests().any(|interest| self.asked.contains(interest))
     }
 
     /// Moves the relay's position past the feed's entry `seq`. Returns false and changes nothing if the relay has not
@@ -360,9 +409,7 @@ impl Relay {
             let block = &slot.block;
             let Some(wanted) = self.wanted_runs(block) else { continue };
             work.count_messages(block.messages);
-            let is_matched = slot.kind == Kind::Log
-                && source.remembers_matches(seq)
-                && self.asked.iter().all(|asked| interests.at(*asked).is_since(seq));
+            let is_matched = slot.kind == Kind::Log && source.remembers_matches(seq) && seq >= self.asked.since;
             let found = self.found_in(slot, is_matched, wanted, interests);
             let spans = self.advance_past(block, found.is_some());
             if let Some(found) = found {
@@ -409,7 +456,7 @@ impl Relay {
     /// results cover all interests of the relay. If not, this function matches each message itself.
     fn found_in(&self, slot: &Slot, is_matched: bool, wanted: Wanted, interests: &Interests) -> Option<Found> {
         let found = match slot.matches.as_ref().filter(|_| is_matched) {
-            Some(matches) => matches.union(|interest| self.asked.contains(&interest), &slot.block),
+            Some(matches) => matches.union(|interest| self.asked.contains(interest), &slot.block),
             None => self.matching_pieces(&slot.block, interests),
         };
         if wanted == Wanted::All {
@@ -429,17 +476,16 @@ impl Relay {
 
     /// The messages of a block that any of the relay's interests wants, found by checking each message.
     fn matching_pieces(&self, block: &Block, interests: &Interests) -> Option<Found> {
-        let mut asked = self.asked.iter().map(|interest| interests.at(*interest));
-        if !block.has_system && asked.any(Interest::is_match_all) {
+        if !block.has_system && interests.match_all.iter().any(|interest| self.asked.contains(*interest)) {
             return Some(Found::All);
         }
         let (mut pieces, mut found) = (Vec::new(), Vec::new());
         for (piece, message) in pieces_of(block) {
             let Ok(fields) = Fields::scan(message) else { continue };
             found.clear();
-            interests.find(fields.key.of(message), true, &mut found);
+            interests.find(fields.key.of(message), fields.key_partition.of(message), true, &mut found);
             let wants = |interest: &InterestId| interests.at(*interest).wants_partition_of(message, &fields);
-            if found.iter().any(|interest| self.asked.contains(interest) && wants(interest)) {
+            if found.iter().any(|interest| self.asked.contains(*interest) && wants(interest)) {
                 pieces.push(piece);
             }
         }
@@ -478,6 +524,7 @@ impl Relay {
     /// must report, including earlier offsets that were skipped without a report. Otherwise the result is empty.
     fn advance_past(&mut self, block: &Block, is_reported: bool) -> Vec<Span> {
         self.has_news = self.has_news || has_news(block);
+        self.has_unreported |= !is_reported;
         let mut spans = Vec::new();
         for run in block.runs.iter() {
             let watched = self.watched.at_mut(run.vbucket).as_mut();
@@ -495,6 +542,9 @@ impl Relay {
     /// caller must send them.
     fn pass(&mut self) -> Vec<Span> {
         let mut spans = Vec::new();
+        if !std::mem::take(&mut self.has_unreported) {
+            return spans;
+        }
         for (vbucket, watched) in (0..).map(VBucketId).zip(self.watched.values_mut()) {
             let Some(watched) = watched.as_mut().filter(|watched| watched.reported < watched.next) else { continue };
             spans.push(Span { vbucket, first: watched.reported, end: watched.next });

@@ -140,6 +140,8 @@ pub(crate) struct Subscription {
     pub(crate) is_local: bool,
     /// Whether the subscriber is a consumer group, which gets its cursors by other rules ([`crate::news`]).
     pub(crate) is_source: bool,
+    /// The `Open.client_id`. With 0, the reader gets no [checkpoints](crate::checkpoint).
+    pub(crate) client: u64,
     /// The client's request, while the subscription waits to begin.
     pub(crate) opening: Option<Box<Open>>,
     /// Older messages from other nodes, and retained values. The reader gets them before it reads the feed.
@@ -171,6 +173,12 @@ pub(crate) struct Heartbeats {
     pub(crate) cursors_at_bytes: u64,
     /// Heartbeat periods since the cursors were last sent.
     pub(crate) since_cursors: u32,
+    /// The number of the shard's checkpoint when the reader began, or last got one.
+    pub(crate) checkpoint: u64,
+    /// Whether the reader has got that checkpoint.
+    pub(crate) has_checkpoint: bool,
+    /// Whether the reader has asked for the cursors. They then stay due until it has caught up.
+    pub(crate) has_asked: bool,
 }
 
 /// The state of the stream that sends a subscription's frames. This crate does no I/O, so it infers the state from the
@@ -209,6 +217,11 @@ struct Complete {
 }
 
 impl Progress {
+    /// Number of messages that the reader has received since it began, or last caught up.
+    pub(crate) fn sent_while_behind(&self) -> u64 {
+        self.sent_messages - self.complete.map_or(0, |complete| complete.sent_messages)
+    }
+
     /// Number of matching messages that the reader has not received, counted since it last caught up. `None` if the
     /// reader has never caught up.
     pub(crate) fn unread_of(&self, matched_messages: u64) -> Option<u64> {
@@ -224,6 +237,7 @@ impl Subscription {
         Self {
             interest,
             is_local,
+            client: open.client_id,
             credit: (open.credit > 0).then_some(open.credit),
             on_slow: OnSlow::try_from(open.on_slow).unwrap_or_default(),
             heartbeats: Heartbeats { cursors_at_bytes: bytes_total, ..Heartbeats::default() },

@@ -89,7 +89,7 @@ impl Line {
 
     /// The block at which a search for `offset` starts. The offset is in this block, or a few blocks later.
     pub(crate) fn search_from(&self, offset: Offset, oldest_recent: BlockSeq) -> Option<BlockSeq> {
-        self.index.search_from(offset, oldest_recent).filter(|_| offset < self.end)
+        if offset < self.end { self.index.search_from(offset, oldest_recent) } else { None }
     }
 
     /// The first offset that a reader gets from the block `seq` on. No recent block may lie before `seq`.

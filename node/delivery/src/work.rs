@@ -7,6 +7,7 @@
 const STEP: usize = 1 << 16;
 const MESSAGE: usize = 128;
 const VALUE: usize = 512;
+const PATTERN: usize = 1_024;
 const ENTRY: usize = 64;
 const RUN: usize = 4;
 const COPIED_BYTES_PER_UNIT: usize = 4;
@@ -50,6 +51,11 @@ impl Work {
     #[inline]
     pub fn count_entries(&mut self, entries: usize) {
         self.done += entries * ENTRY;
+    }
+
+    /// Counts patterns that the step has removed from the index.
+    pub(crate) fn count_patterns(&mut self, patterns: usize) {
+        self.done += patterns * PATTERN;
     }
 
     /// Counts the examined offset ranges of a block.

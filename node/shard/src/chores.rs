@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use broky_delivery::SubscriptionId;
+use broky_delivery::{Delivery, SubscriptionId};
 
 use crate::ids::{SessionId, ShardId};
 use crate::outbox::Outbox;
@@ -23,6 +23,8 @@ pub(crate) enum Chore {
     SendValues(SessionId),
     /// Free more retained values of discarded logs.
     FreeValues,
+    /// Run a [step](broky_delivery::Delivery::step) of the subscriptions and relays.
+    Delivery,
 }
 
 /// The progress of the answer to a pull.
@@ -34,17 +36,19 @@ pub(crate) struct Pull {
     pub(crate) steps: usize,
 }
 
-/// At most one chore for each part and each link, and one for dropped values.
+/// At most one chore for each part and each link, and one of each other kind.
 #[derive(Debug)]
 pub(crate) struct Chores {
     shard: ShardId,
     queue: VecDeque<Chore>,
     is_posted: bool,
+    /// Whether the queue has [`Chore::Delivery`].
+    has_delivery: bool,
 }
 
 impl Chores {
     pub(crate) fn new(shard: ShardId) -> Self {
-        Self { shard, queue: VecDeque::new(), is_posted: false }
+        Self { shard, queue: VecDeque::new(), is_posted: false, has_delivery: false }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -52,7 +56,15 @@ impl Chores {
     }
 
     pub(crate) fn pop(&mut self) -> Option<Chore> {
-        self.queue.pop_front()
+        self.queue.pop_front().inspect(|chore| self.has_delivery &= *chore != Chore::Delivery)
+    }
+
+    /// Queues [`Chore::Delivery`] if it has work, and is not queued already.
+    #[inline]
+    pub(crate) fn defer_delivery(&mut self, delivery: &Delivery, out: &mut Outbox) {
+        if delivery.has_steps() && !std::mem::replace(&mut self.has_delivery, true) {
+            self.defer(Chore::Delivery, out);
+        }
     }
 
     /// Notes that the shard's post to itself has arrived. Call [`Chores::post`] after the step.

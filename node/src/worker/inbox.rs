@@ -310,7 +310,7 @@ impl Worker {
     }
 
     async fn stats(self: Arc<Self>) -> WorkerStats {
-        let lag = self.lag().await;
+        let lag = self.recent_lag().await;
         let recovery = self.recovery();
         let shard = self.shard.read();
         WorkerStats {

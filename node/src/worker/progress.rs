@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use broky_proto::id::{Offset, Token};
 use broky_shard::{ReaderId, Shard, ShardId};
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use super::{ToWorker, Worker, now_unix_ns};
-use crate::threads::give_way;
+use crate::threads::{give_way, spawn};
 
 /// A subscriber, as operators see it.
 #[derive(Clone, Serialize, Deserialize, Debug)]
@@ -165,8 +166,21 @@ impl Backlog {
 }
 
 impl Worker {
+    /// Like [`Worker::lag`], but returns the previous result after a second. Its steps wait behind those of resuming readers, and
+    /// the metrics must still answer.
+    pub(super) async fn recent_lag(self: &Arc<Self>) -> Lag {
+        let (guard, done) = oneshot::channel::<()>();
+        let worker = self.clone();
+        spawn(async move {
+            worker.readers.lag.set(worker.lag().await);
+            drop(guard);
+        });
+        let _ = tokio::time::timeout(Duration::from_secs(1), done).await;
+        self.readers.lag.get()
+    }
+
     /// The largest lag of this worker's subscribers. Omits the subscriptions of groups, which report their own lag.
-    pub(super) async fn lag(&self) -> Lag {
+    async fn lag(&self) -> Lag {
         let backlogs = self.backlogs(false, None).await;
         let now = now_unix_ns();
         let mut largest = Lag::default();

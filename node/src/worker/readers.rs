@@ -13,8 +13,9 @@ use broky_proto::v1::Progress;
 use broky_shard::{ReaderId, Shard};
 use tokio::sync::Notify;
 
-use super::progress::Backlog;
+use super::progress::{Backlog, Lag};
 use super::{ConnectionId, now_unix_ns};
+use crate::threads::Cell;
 
 /// The client, node or consumer group that reads a subscription.
 #[derive(Default)]
@@ -47,6 +48,8 @@ pub(super) struct Readers {
     table: AtomicRefCell<Vec<Reader>>,
     /// Notified when a subscription opens.
     pub(super) opened: Notify,
+    /// The latest measured lag.
+    pub(super) lag: Cell<Lag>,
 }
 
 impl Readers {

@@ -27,7 +27,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     let messages = || tonic_prost_build::configure().out_dir(OUT);
     // broky-client and the Python package use the messages without tonic.
     let with_tonic = r#"#[cfg(feature = "tonic")]"#;
-    messages().bytes(".broky.v1").build_server(false).client_mod_attribute(".", with_tonic).compile_fds(client)?;
+    messages()
+        .bytes(".broky.v1")
+        .boxed(".broky.v1.Delivery.checkpoint")
+        .boxed(".broky.v1.Resume.packed")
+        .build_server(false)
+        .client_mod_attribute(".", with_tonic)
+        .compile_fds(client)?;
     messages()
         .bytes(".broky.pubsub.v1")
         .client_mod_attribute(".", with_tonic)

@@ -491,6 +491,9 @@ pub struct Want {
     /// Empty: all key_partitions.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub key_partitions: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Whether the relay knows `Wanted.is_refused`, and the interest is new.
+    #[prost(bool, tag = "4")]
+    pub may_refuse: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Unwant {
@@ -560,6 +563,9 @@ pub struct Wanted {
     /// These ranges have no matching message.
     #[prost(message, optional, tag = "2")]
     pub passed: ::core::option::Option<Spans>,
+    /// The owner has no memory for the interest, and relays nothing for it.
+    #[prost(bool, tag = "3")]
+    pub is_refused: bool,
 }
 /// These ranges have no matching message.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -185,7 +185,7 @@ pub struct PushResponse {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SubscribeRequest {
-    #[prost(oneof = "subscribe_request::Request", tags = "1, 2, 3")]
+    #[prost(oneof = "subscribe_request::Request", tags = "1, 2, 3, 4")]
     pub request: ::core::option::Option<subscribe_request::Request>,
 }
 /// Nested message and enum types in `SubscribeRequest`.
@@ -200,6 +200,9 @@ pub mod subscribe_request {
         /// The progress of the client's program. Only for streams whose confirmation requests it.
         #[prost(message, tag = "3")]
         Progress(super::Progress),
+        /// Asks for the reader's cursors. Send it only after a `Checkpoint` that the client does not know.
+        #[prost(bool, tag = "4")]
+        Cursors(bool),
     }
 }
 /// How many messages the client's program has taken. Nodes report it to operators, and it has no other effect. A client
@@ -245,6 +248,10 @@ pub struct Open {
     /// Turns `current` off. The node then answers from any in-sync copy, also when it is cut off.
     #[prost(bool, tag = "10")]
     pub stale: bool,
+    /// A random number, equal for all subscriptions of one client. Unless it is 0, the node may send a `Checkpoint` instead of
+    /// cursors, and the confirmation of a resume omits the cursors that equal those of the request.
+    #[prost(fixed64, tag = "11")]
+    pub client_id: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Start {
@@ -295,6 +302,32 @@ pub struct Resume {
     pub patterns: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub key_partitions: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Replaces `cursors`. If the confirmation lacks `knows_packed`, the node has ignored it: subscribe again with `cursors`.
+    #[prost(message, optional, boxed, tag = "5")]
+    pub packed: ::core::option::Option<::prost::alloc::boxed::Box<PackedCursors>>,
+}
+/// Many cursors in about a tenth of their size. Each field has one number for each vbucket: see `proto/src/pack.rs`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PackedCursors {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub offsets: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub lineages: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub epochs: ::prost::bytes::Bytes,
+}
+/// Cursors that many readers share. The first three fields name them within one `Confirmed.node_incarnation`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Checkpoint {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(uint64, tag = "2")]
+    pub number: u64,
+    #[prost(fixed32, tag = "3")]
+    pub crc32: u32,
+    /// Absent when the node has sent them to another subscription with the same `Open.client_id`.
+    #[prost(message, optional, tag = "4")]
+    pub cursors: ::core::option::Option<PackedCursors>,
 }
 /// A reader's position in one vbucket: the first offset that was not sent to it. A message replaces `offset` and `epoch`. A gap
 /// replaces `offset`, and `lineage` unless its own is 0.
@@ -349,6 +382,9 @@ pub struct Delivery {
     /// Messages that are left out here because their `ttl_ms` has passed. They use no credit.
     #[prost(uint64, tag = "8")]
     pub expired: u64,
+    /// Apply after `messages`, but only the cursors that are not behind the reader's position.
+    #[prost(message, optional, boxed, tag = "9")]
+    pub checkpoint: ::core::option::Option<::prost::alloc::boxed::Box<Checkpoint>>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Confirmed {
@@ -367,6 +403,9 @@ pub struct Confirmed {
     /// Whether the node knows `Start.latest`. Older nodes start with the next message instead.
     #[prost(bool, tag = "6")]
     pub knows_latest: bool,
+    /// Whether the node knows `Resume.packed`.
+    #[prost(bool, tag = "7")]
+    pub knows_packed: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Heartbeat {

@@ -17,6 +17,8 @@ use broky_proto::id::{ClusterId, Lineage, Offset, Token, VBucketCount, VBucketId
 use broky_proto::limits::COUNTED_GAP_MAX;
 use broky_proto::v1::{self, GapReason};
 
+use super::slots::{SharedPages, Slots};
+
 /// Offsets `[from, to)` of a vbucket that this subscription will not get.
 ///
 /// The range also covers messages that do not match the subscription's patterns. So its length is the maximum number of
@@ -71,6 +73,13 @@ pub(super) struct Slot {
 }
 
 impl Slot {
+    pub(super) const UNKNOWN: Self = Self { lineage: 0, epoch: 0, next: 0, is_known: false };
+
+    /// Continues a hash of several positions.
+    pub(super) fn add_to_hash(&self, hash: u64) -> u64 {
+        (hash.rotate_left(5) ^ self.next ^ self.epoch.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    }
+
     /// This position, moved back so that the message at `offset` comes next.
     pub(super) fn before_message(self, epoch: u64, offset: u64) -> Self {
         Self { epoch, next: offset, is_known: true, ..self }
@@ -105,7 +114,7 @@ pub(super) enum Violation {
 #[derive(Clone, Debug)]
 pub(super) struct Cursors {
     cluster: Option<ClusterId>,
-    slots: Vec<Slot>,
+    slots: Slots,
     /// Whether the subscription matches every message. The offsets of the received messages must then be contiguous.
     is_complete: bool,
     /// Tokens (hashes) of the key_partitions that the subscription is limited to. Empty when the subscription reads all
@@ -119,7 +128,7 @@ pub(super) struct Cursors {
 
 impl Cursors {
     pub(super) fn new(is_complete: bool, narrowed: Vec<Token>) -> Self {
-        Self { cluster: None, slots: Vec::new(), is_complete, narrowed, duplicates: 0, skipped: 0 }
+        Self { cluster: None, slots: Slots::default(), is_complete, narrowed, duplicates: 0, skipped: 0 }
     }
 
     /// Replaces the positions by those of a resume token.
@@ -127,10 +136,7 @@ impl Cursors {
         self.cluster = Some(ClusterId::from_bytes(&resume.cluster_id).ok_or(Violation::ClusterId)?);
         self.slots.clear();
         for cursor in &resume.cursors {
-            let at = vbucket(cursor.vbucket)?;
-            if self.slots.len() <= at {
-                self.slots.resize(at + 1, Slot::default());
-            }
+            self.slots.grow(vbucket(cursor.vbucket)? + 1);
             self.apply_cursor(cursor);
         }
         Ok(())
@@ -212,7 +218,7 @@ impl Cursors {
         if self.slots.len() > count.len() {
             return Err(Violation::Count(confirmed.vbuckets));
         }
-        self.slots.resize(count.len(), Slot::default());
+        self.slots.grow(count.len());
         Ok(())
     }
 
@@ -296,6 +302,25 @@ impl Cursors {
         *slot = Slot { lineage: cursor.lineage, epoch: cursor.epoch, next: cursor.offset, is_known: true };
     }
 
+    /// Applies the cursors of a checkpoint. They can be older than the latest messages and gaps.
+    pub(super) fn apply_checkpoint(&mut self, cursors: &[v1::Cursor]) {
+        for cursor in cursors {
+            let Some(slot) = self.slots.get(cursor.vbucket as usize) else { continue };
+            if (cursor.offset, cursor.lineage, cursor.epoch) > (slot.next, slot.lineage, slot.epoch) {
+                self.apply_cursor(cursor);
+            }
+        }
+    }
+
+    /// Shares the memory of positions that other subscriptions have too.
+    pub(super) fn share(&mut self, shared: &mut SharedPages) {
+        self.slots.share(shared);
+    }
+
+    pub(super) fn cluster(&self) -> Option<ClusterId> {
+        self.cluster
+    }
+
     pub(super) fn slot(&self, vbucket: VBucketId) -> Slot {
         self.slots.get(usize::from(vbucket.0)).copied().unwrap_or_default()
     }
@@ -303,7 +328,7 @@ impl Cursors {
 
 /// Builds a `Resume` with a cursor for each vbucket whose position is known. A vbucket without a position is omitted,
 /// unless `unknown[vbucket]` is true. In that case, the vbucket gets a cursor at offset 0.
-fn resume(cluster: ClusterId, slots: &[Slot], unknown: &[bool]) -> v1::Resume {
+fn resume(cluster: ClusterId, slots: &Slots, unknown: &[bool]) -> v1::Resume {
     let slots = slots.iter().zip(unknown).zip(0_u32..).filter(|((slot, unknown), _)| slot.is_known || **unknown);
     let cursors = slots.map(|((slot, _), vbucket)| v1::Cursor {
         vbucket,

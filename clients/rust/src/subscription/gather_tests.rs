@@ -12,7 +12,7 @@ struct Reader(Intake, Held);
 
 impl Reader {
     fn new() -> Self {
-        let mut intake = Intake::new(Cursors::new(false, Vec::new()), false);
+        let mut intake = Intake::new(Cursors::new(false, Vec::new()), false, std::sync::Arc::default());
         let confirmed = v1::Confirmed { cluster_id: vec![1; 16].into(), vbuckets: 4, ..v1::Confirmed::default() };
         let cursors = (0..4).map(|vbucket| v1::Cursor { vbucket, offset: 5, ..v1::Cursor::default() }).collect();
         let delivery = v1::Delivery { confirmed: Some(confirmed), cursors, ..v1::Delivery::default() };

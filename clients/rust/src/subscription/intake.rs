@@ -9,9 +9,10 @@
 //! **Invariant:** a message with a wrong checksum ends the subscription. The application gets the messages before it,
 //! but neither the damaged message nor any later one. A resume starts with the damaged message.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
-use broky_proto::id::{Offset, VBucketId};
+use broky_proto::checkpoint::Checkpoints;
+use broky_proto::id::{Incarnation, Offset, VBucketId};
 use broky_proto::v1;
 use broky_proto::wire::{Fields, Part, scan_delivery};
 use bytes::Bytes;
@@ -20,6 +21,24 @@ use prost::Message as _;
 use super::cursors::{Admission, Cursors, Violation};
 use super::delivery::{Batch, Entry, Spare};
 use super::error::SubscribeError;
+use super::slots::SharedPages;
+use crate::backoff::random;
+use crate::sync::lock;
+
+/// The positions that the subscriptions of one client share.
+#[derive(Debug)]
+pub(crate) struct SharedPositions {
+    /// The `Open.client_id`.
+    pub(super) client_id: u64,
+    checkpoints: Mutex<Checkpoints>,
+    pages: Mutex<SharedPages>,
+}
+
+impl Default for SharedPositions {
+    fn default() -> Self {
+        Self { client_id: random().max(1), checkpoints: Mutex::default(), pages: Mutex::default() }
+    }
+}
 
 /// The result of checking one delivery.
 #[derive(Debug)]
@@ -37,8 +56,13 @@ pub(super) struct Taken {
 #[derive(Debug)]
 pub(super) struct Intake {
     pub(super) cursors: Cursors,
-    /// Whether the node has confirmed the current stream.
-    is_confirmed: bool,
+    shared: Arc<SharedPositions>,
+    /// The process that has confirmed the current stream.
+    confirmed_by: Option<Incarnation>,
+    /// Whether the latest node knows packed cursors. Then the next one is likely to know them too.
+    pub(super) knows_packed: bool,
+    /// Whether the subscription must ask for its cursors, because the node has named an unknown checkpoint.
+    pub(super) lacks_cursors: bool,
     /// Whether the node wants progress reports. Nodes of older broky versions do not.
     pub(super) wants_progress: bool,
     /// Whether the subscription waits for retained values. Until the subscription has all of them, it has no position
@@ -51,13 +75,24 @@ pub(super) struct Intake {
 
 impl Intake {
     /// Set `awaits_latest` to true if the subscription starts with the retained values.
-    pub(super) fn new(cursors: Cursors, awaits_latest: bool) -> Self {
-        Self { cursors, is_confirmed: false, wants_progress: false, awaits_latest, expired: 0, spare: Arc::default() }
+    pub(super) fn new(cursors: Cursors, awaits_latest: bool, shared: Arc<SharedPositions>) -> Self {
+        Self {
+            cursors,
+            shared,
+            confirmed_by: None,
+            knows_packed: false,
+            lacks_cursors: false,
+            wants_progress: false,
+            awaits_latest,
+            expired: 0,
+            spare: Arc::default(),
+        }
     }
 
     /// Prepares for a new stream. The first delivery of that stream must confirm the subscription.
     pub(super) fn handle_open(&mut self) {
-        self.is_confirmed = false;
+        self.confirmed_by = None;
+        self.lacks_cursors = false;
     }
 
     /// Forgets the positions, because their cluster no longer exists. Returns a batch that reports all messages after
@@ -109,13 +144,14 @@ impl Intake {
         };
         if let Some(confirmed) = &rest.confirmed {
             self.cursors.handle_confirmed(confirmed).map_err(violation)?;
-            self.is_confirmed = true;
+            self.confirmed_by = Some(Incarnation(confirmed.node_incarnation));
+            self.knows_packed = confirmed.knows_packed;
             self.wants_progress = confirmed.wants_progress;
             if self.awaits_latest && !confirmed.knows_latest {
                 return Err(invalid("the node is too old to send retained values"));
             }
         }
-        if !self.is_confirmed {
+        if self.confirmed_by.is_none() {
             return Err(invalid("a delivery before the confirmation"));
         }
         self.cursors.check(&rest, batch.entries.iter().map(|entry| entry.fields.vbucket).max()).map_err(violation)?;
@@ -130,10 +166,25 @@ impl Intake {
         });
         // The delivery's cursors point past all its messages. Ignore the cursors when a message is damaged, because a
         // resume must start at that message.
-        if !is_damaged {
-            rest.cursors.iter().for_each(|cursor| self.cursors.apply_cursor(cursor));
+        if !is_damaged && (rest.confirmed.is_some() || !rest.cursors.is_empty() || rest.checkpoint.is_some()) {
+            self.apply_cursors(&rest);
         }
         Ok(())
+    }
+
+    fn apply_cursors(&mut self, delivery: &v1::Delivery) {
+        delivery.cursors.iter().for_each(|cursor| self.cursors.apply_cursor(cursor));
+        if let Some(checkpoint) = &delivery.checkpoint
+            && let Some(origin) = self.cursors.cluster().zip(self.confirmed_by)
+        {
+            let cursors = lock(&self.shared.checkpoints).resolve(origin, checkpoint);
+            match cursors {
+                Some(cursors) => self.cursors.apply_checkpoint(&cursors),
+                // A request would bring unreadable cursors again.
+                None => self.lacks_cursors |= checkpoint.cursors.is_none(),
+            }
+        }
+        self.cursors.share(&mut lock(&self.shared.pages));
     }
 
     /// The positions for a resume token. `unread` has the batches that the application has not read completely, in

@@ -48,7 +48,7 @@ fn cursor(offset: u64) -> Cursor {
 
 /// The receiving side of a confirmed subscription, at `offset` in vbucket 0.
 fn intake(offset: u64) -> Intake {
-    let mut intake = Intake::new(Cursors::new(true, Vec::new()), false);
+    let mut intake = Intake::new(Cursors::new(true, Vec::new()), false, std::sync::Arc::default());
     let rest = Delivery { confirmed: Some(confirmed()), cursors: vec![cursor(offset)], ..Delivery::default() };
     assert!(intake.handle_delivery(delivery([], rest)).unwrap().batch.is_none());
     intake
@@ -74,7 +74,7 @@ fn messages_come_out_as_they_were_stored() {
 
 #[test]
 fn delivery_before_the_confirmation_is_refused() {
-    let mut intake = Intake::new(Cursors::new(true, Vec::new()), false);
+    let mut intake = Intake::new(Cursors::new(true, Vec::new()), false, std::sync::Arc::default());
     assert!(intake.handle_delivery(delivery(run(0..1), Delivery::default())).is_err());
     let mut intake = self::intake(0);
     intake.handle_open();
@@ -157,4 +157,23 @@ fn lists_of_entries_are_used_again() {
         places.insert(taken.batch.unwrap().entries.as_ptr());
     }
     assert_eq!(places.len(), 1);
+}
+
+#[test]
+fn name_of_a_checkpoint_moves_a_position_only_forward_and_only_when_it_is_known() {
+    let checkpoint = |cursors| {
+        let checkpoint = v1::Checkpoint { number: 1, cursors, ..v1::Checkpoint::default() };
+        delivery([], Delivery { checkpoint: Some(Box::new(checkpoint)), ..Delivery::default() })
+    };
+    let mut first = intake(5);
+    first.handle_delivery(checkpoint(v1::PackedCursors::new(&[cursor(9)]))).unwrap();
+    for (start, is_same_client, expected) in [(5, true, 9), (12, true, 12), (5, false, 5)] {
+        let mut other = intake(start);
+        if is_same_client {
+            other.shared = Arc::clone(&first.shared);
+        }
+        other.handle_delivery(checkpoint(None)).unwrap();
+        assert_eq!(other.cursors.positions().unwrap().cursors, [cursor(expected)]);
+        assert_eq!(other.lacks_cursors, !is_same_client);
+    }
 }

@@ -17,6 +17,7 @@ mod opener;
 mod options;
 mod progress;
 mod receive;
+mod slots;
 mod upstream;
 mod zone;
 
@@ -36,7 +37,7 @@ pub use self::delivery::{Batch, Event, MessageView, Received};
 pub use self::error::SubscribeError;
 use self::gather::Held;
 use self::intake::Intake;
-pub(crate) use self::intake::checksum;
+pub(crate) use self::intake::{SharedPositions, checksum};
 pub use self::loss::Loss;
 pub use self::opener::Opener;
 pub use self::options::{OnSlow, ResumeToken, Start, SubscribeOptions};
@@ -145,6 +146,7 @@ impl Subscription {
         let upstream = Arc::new(Upstream::default());
         shared.register(&upstream);
         let reconnects = Reconnects::new(shared.backoff);
+        let intake = Intake::new(cursors, latest.is_some(), Arc::clone(&shared.positions));
         let mut subscription = Self {
             shared,
             upstream,
@@ -154,7 +156,7 @@ impl Subscription {
             latest: latest.unwrap_or_default(),
             freshness,
             dialing,
-            intake: Intake::new(cursors, latest.is_some()),
+            intake,
             state: State::Ended,
             left: None,
             held: Held::default(),

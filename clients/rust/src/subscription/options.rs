@@ -41,6 +41,14 @@ impl ResumeToken {
         &self.bytes
     }
 
+    /// The token in about a tenth of the size. [`ResumeToken::from_bytes`] restores it, but only from version 0.7.0 on.
+    #[must_use]
+    pub fn to_compact_bytes(&self) -> Vec<u8> {
+        let mut resume = self.resume.clone();
+        resume.pack();
+        encode_token(&resume)
+    }
+
     /// Whether the subscription that created this token matched every message that `options` matches. Compares patterns
     /// and key_partitions. For example, a token from `orders.*` covers `orders.eu.*`, but not `*`.
     ///
@@ -180,6 +188,14 @@ impl SubscribeOptions {
         }
     }
 
+    /// Creates the options of a subscription to exactly these keys, for messages that are pushed without a key_partition.
+    /// Only the leaders of these keys learn of such a subscription, so a cluster holds many more of them.
+    pub fn for_keys(keys: impl IntoIterator<Item = impl Into<Bytes>>) -> Self {
+        let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
+        let escape = |byte: &u8| br"*?\".contains(byte).then_some(b'\\').into_iter().chain([*byte]);
+        Self::new(keys.iter().map(|key| key.iter().flat_map(escape).collect::<Bytes>())).key_partitions(keys)
+    }
+
     /// Sets where the subscription starts.
     #[must_use]
     pub fn start(mut self, start: Start) -> Self {
@@ -266,6 +282,12 @@ mod tests {
         for (pattern, other) in not_covered {
             assert!(!covers(pattern.as_bytes(), other.as_bytes()), "{pattern} {other}");
         }
+    }
+
+    #[test]
+    fn exact_key_is_no_wildcard() {
+        let options = SubscribeOptions::for_keys([r"a*?\b"]);
+        assert_eq!(options, SubscribeOptions::new([r"a\*\?\\b"]).key_partitions([r"a*?\b"]));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 use broky_proto::frame::encode;
 use broky_proto::v1::{self, ErrorCode};
 use bytes::Bytes;
+use prost::Message as _;
 
 use super::opener::Freshness;
 use super::progress::Taken;
@@ -45,6 +46,7 @@ impl Call for Subscribe {
 impl Subscription {
     /// Opens the subscription's first stream, at the position `options.start`.
     pub(super) async fn open_first(&mut self) -> Result<(), SubscribeError> {
+        self.intake.knows_packed = false;
         if let Start::Resume(token) = &self.options.start
             && !self.intake.awaits_latest
         {
@@ -80,16 +82,21 @@ impl Subscription {
     }
 
     fn opening(&self) -> Opening<Subscribe> {
-        let start = match self.intake.awaits_latest {
+        let mut start = match self.intake.awaits_latest {
             // The subscription starts with the retained values, and has not received all of them. Until it has, there
             // is no position to resume at. So the new stream requests all retained values.
             true => v1::Start { start: Some(v1::start::Start::Latest(self.latest)) },
             false => self.intake.cursors.start(self.options.start.to_proto()),
         };
+        if let Some(v1::start::Start::Resume(resume)) = start.start.as_mut().filter(|_| self.intake.knows_packed) {
+            resume.pack();
+        }
+        let client_id = self.shared.positions.client_id;
         let until = self.until.as_ref().map(|until| until.resume.cursors.clone()).unwrap_or_default();
         let current = self.freshness == Freshness::Current;
         let stale = self.freshness == Freshness::Stale;
-        let open = v1::Open { name: self.name.clone(), until, current, stale, ..self.options.to_open(start) };
+        let open =
+            v1::Open { name: self.name.clone(), until, current, stale, client_id, ..self.options.to_open(start) };
         let open = encode(&v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Open(open)) });
         let leader = self.leader().filter(|leader| self.shared.pool.is_connected(self.dialing, leader));
         Opening {
@@ -103,6 +110,12 @@ impl Subscription {
 
     /// Starts to read from a new stream. Also handles the first delivery, which the node sent to confirm the stream.
     fn handle_opened(&mut self, opened: Opened) -> Result<(), SubscribeError> {
+        if self.intake.knows_packed && !knows_packed(&opened.first) {
+            // An older node has ignored the packed cursors, and begun with its next message.
+            self.intake.knows_packed = false;
+            self.state = State::Opening(Box::pin(self.opening().run(None, None)));
+            return Ok(());
+        }
         if self.intake.awaits_latest {
             self.intake.cursors.clear();
         }
@@ -200,6 +213,9 @@ impl Subscription {
                 if let Some(error) = taken.error {
                     self.state = State::Failed(error);
                 }
+                if std::mem::take(&mut self.intake.lacks_cursors) {
+                    self.upstream.ask_cursors();
+                }
                 // Duplicates that the client dropped have used up credit at the node. Grant this credit again.
                 let dropped = taken.messages - taken.batch.as_ref().map_or(0, |batch| batch.entries.len() as u64);
                 self.taken_from_stream.messages += dropped;
@@ -240,4 +256,9 @@ impl Subscription {
         }
         Poll::Pending
     }
+}
+
+/// Whether the node that has sent this first delivery knows packed cursors.
+fn knows_packed(first: &[u8]) -> bool {
+    v1::Delivery::decode(first).is_ok_and(|first| first.confirmed.is_some_and(|confirmed| confirmed.knows_packed))
 }

@@ -26,6 +26,7 @@ struct State {
     open: Option<Bytes>,
     credit: u64,
     progress: Option<Progress>,
+    wants_cursors: bool,
     is_closed: bool,
     /// Waker of the task that sends the request body. Only set while there is nothing to send.
     body: Option<Waker>,
@@ -40,6 +41,7 @@ impl Upstream {
             state.stream += 1;
             state.credit = 0;
             state.progress = None;
+            state.wants_cursors = false;
             state.open = Some(open);
             state.stream
         });
@@ -54,6 +56,11 @@ impl Upstream {
     /// Reports the application's progress to the node.
     pub(super) fn report(&self, progress: Progress) {
         self.change(|state| state.progress = Some(progress));
+    }
+
+    /// Asks the node for the subscription's cursors.
+    pub(super) fn ask_cursors(&self) {
+        self.change(|state| state.wants_cursors = true);
     }
 
     /// Ends the subscription.
@@ -98,6 +105,8 @@ impl Outgoing for UpstreamBody {
             return Poll::Ready(Some(open));
         } else if state.credit > 0 {
             Request::Credit(std::mem::take(&mut state.credit))
+        } else if std::mem::take(&mut state.wants_cursors) {
+            Request::Cursors(true)
         } else if let Some(progress) = state.progress.take() {
             Request::Progress(progress)
         } else {

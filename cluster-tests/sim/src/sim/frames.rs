@@ -120,6 +120,16 @@ impl World {
         self.pump(id);
     }
 
+    /// Handles a subscriber's request for its cursors.
+    pub(super) fn ask_cursors(&mut self, id: StreamId) {
+        let Some(stream) = self.streams.get(id) else { return };
+        if let (&Kind::Subscribe { subscription: Some(read), .. }, Some(at)) =
+            (&stream.kind, stream.end(Side::Listener).worker)
+        {
+            self.act(at, |shard, out, _| shard.ask_cursors(read, out));
+        }
+    }
+
     /// Sends all frames that are ready to the dialler, the side that opened the connection. Stops when the dialler has
     /// as many unread frames as the window allows.
     pub(super) fn pump(&mut self, id: StreamId) {

@@ -125,6 +125,7 @@ impl World {
                 self.take_from_path(id, side, Path::Shared, bytes);
             }
             Item::Room => self.make_room(id),
+            Item::Cursors => self.ask_cursors(id),
             Item::Done => self.finish_history(id),
         }
     }

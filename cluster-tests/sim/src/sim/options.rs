@@ -40,6 +40,8 @@ pub struct Options {
     pub indirect_per_mille: u64,
     /// The number of subscribers at the beginning.
     pub readers: u64,
+    /// The number of further subscribers, which want only some keys.
+    pub crowd: u64,
     /// The mean time between two batches of a producer, in milliseconds.
     pub push_every_ms: u64,
     /// Maximum number of messages in a batch.
@@ -169,7 +171,10 @@ impl Options {
     /// Derives the options of a large world from a seed.
     #[must_use]
     pub fn of(seed: u64) -> Self {
-        let options = Self::without_desk(seed);
+        let mut options = Self::without_desk(seed);
+        if options.nodes > options.replicas && options.link_bytes_per_ms == 0 && options.payload_bytes < 10_000 {
+            options.crowd = Rng::stream(seed, "crowd options").pick(&[0, 6, 20]).unwrap();
+        }
         if Rng::stream(seed, "desk options").chance(200) { options.with_desk() } else { options }
     }
 
@@ -219,6 +224,7 @@ impl Options {
             shards: self.shards.min(2),
             producers: 1,
             readers: 1,
+            crowd: 0,
             push_every_ms: self.push_every_ms.max(100),
             payload_bytes: self.payload_bytes.min(100),
             link_bytes_per_ms: self.link_bytes_per_ms * 20,
@@ -310,6 +316,7 @@ impl Options {
             seconds: rng.between(8, 40),
             producers: rng.between(1, 4),
             readers: rng.between(1, 5),
+            crowd: 0,
             push_every_ms: if is_large { rng.between(50, 200) } else { rng.between(5, 150) },
             batch_max: if is_large { 3 } else { rng.between(1, 12) },
             payload_bytes: if is_large {
@@ -365,7 +372,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 71] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 72] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -380,6 +387,7 @@ impl Options {
             ("producers", &mut self.producers),
             ("indirect_per_mille", &mut self.indirect_per_mille),
             ("readers", &mut self.readers),
+            ("crowd", &mut self.crowd),
             ("push_every_ms", &mut self.push_every_ms),
             ("batch_max", &mut self.batch_max),
             ("payload_bytes", &mut self.payload_bytes),
@@ -480,7 +488,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 72);
+        assert_eq!(options.to_string().split(' ').count(), 73);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

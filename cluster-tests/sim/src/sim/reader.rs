@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broky_proto::id::{MapVersion, VBucketId};
+use broky_proto::id::{Incarnation, MapVersion, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{self, Delivery, Earliest, Live, OnSlow, Open, Resume, Start, start};
 use bytes::Bytes;
@@ -51,8 +51,15 @@ pub(super) struct Reader {
     /// When the current subscription began.
     subscribed_at: Timestamp,
     version: MapVersion,
+    /// The process that has confirmed the current subscription.
+    confirmed_by: Incarnation,
     pub(super) received: u64,
     pub(super) missed: u64,
+}
+
+/// Every fourth reader is a client of an older release.
+fn shares_positions(reader: usize) -> bool {
+    reader % 4 != 1
 }
 
 impl World {
@@ -67,6 +74,11 @@ impl World {
         self.readers[at].only =
             self.rngs.clients.pick(&vbuckets).filter(|_| tag.is_some() && self.rngs.clients.chance(400));
         at
+    }
+
+    /// Adds a reader of some keys in all vbuckets. Many such readers share their searches after a failover.
+    pub(super) fn add_quiet_reader(&mut self) {
+        self.open_reader(start::Start::Live(Live {}), Some(b'a'), ReaderRole::Plain, OnSlow::DropOldest);
     }
 
     /// Adds a reader that reads the whole log, from the oldest message on.
@@ -97,6 +109,7 @@ impl World {
             heard: now,
             subscribed_at: now,
             version: MapVersion(0),
+            confirmed_by: Incarnation(0),
             received: 0,
             missed: 0,
         });
@@ -142,7 +155,7 @@ impl World {
         let resume = Resume { cluster_id: CLUSTER.0.to_vec().into(), cursors: cursors.collect(), ..Resume::default() };
         let start = if this.cursors.is_empty() { this.start.clone() } else { start::Start::Resume(resume) };
         let keys = |(tag, only)| (0..KEYS_PER_VBUCKET).map(move |which| key_of(tag, vbuckets, only, which));
-        let open = Open {
+        let mut open = Open {
             key_partitions: this.tag.zip(this.only).into_iter().flat_map(keys).collect(),
             patterns: vec![this.tag.map_or(vec![b'*'], |tag| vec![tag, b'*']).into()],
             start: Some(Start { start: Some(start) }),
@@ -154,6 +167,12 @@ impl World {
         this.subscribed_at = now;
         let role = this.role;
         self.record_subscribe(at, node, &open, role);
+        if shares_positions(at) {
+            open.client_id = 1;
+            if let Some(Start { start: Some(start::Start::Resume(resume)) }) = &mut open.start {
+                resume.pack();
+            }
+        }
         let kind = Kind::Subscribe { reader: at, open: open.encode_to_vec().into(), subscription: None };
         self.say(|| format!("reader {at} subscribes at {to}"));
         let id = self.dial(kind, Party::Client(FIRST_CLIENT + at), to);
@@ -181,7 +200,10 @@ impl World {
         };
         let this = &mut self.readers[at];
         (this.heard, this.busy_until) = (now, now.plus(pause));
-        let delivery = Delivery::decode(super::frames::deframed(bytes)).unwrap();
+        let mut delivery = Delivery::decode(super::frames::deframed(bytes)).unwrap();
+        if shares_positions(at) {
+            self.add_omitted_cursors(at, id, &mut delivery);
+        }
         self.say(|| format!("reader {at} is sent {}", show(&delivery)));
         self.record_delivery(at, &delivery);
         self.checks.coverage.expired += delivery.expired;
@@ -189,6 +211,31 @@ impl World {
             let words = format!("reader {at} at node {}: {words}", self.readers[at].node);
             self.fail(rule, words);
         }
+    }
+
+    /// Adds the cursors that a confirmation omits, or that a checkpoint stands for.
+    fn add_omitted_cursors(&mut self, at: usize, id: StreamId, delivery: &mut Delivery) {
+        let this = &mut self.readers[at];
+        if let Some(confirmed) = &delivery.confirmed {
+            this.confirmed_by = Incarnation(confirmed.node_incarnation);
+            for (vbucket, &Cursor { lineage, epoch, next }) in &this.cursors {
+                let vbucket = u32::from(*vbucket);
+                if let Err(place) = delivery.cursors.binary_search_by_key(&vbucket, |it| it.vbucket) {
+                    delivery.cursors.insert(place, v1::Cursor { vbucket, lineage, epoch, offset: next });
+                }
+            }
+        }
+        let Some(checkpoint) = &delivery.checkpoint else { return };
+        // Some readers know no checkpoint, like those of a program whose other subscriptions are not read.
+        let is_readable = checkpoint.cursors.is_some() || at % 4 != 2;
+        let Some(cursors) = self.checkpoints.resolve((CLUSTER, this.confirmed_by), checkpoint).filter(|_| is_readable)
+        else {
+            return self.send(id, Side::Listener, Item::Cursors);
+        };
+        delivery.cursors.extend(cursors.iter().filter(|cursor| {
+            let known = this.cursors[&u16::try_from(cursor.vbucket).unwrap()];
+            (cursor.offset, cursor.lineage, cursor.epoch) > (known.next, known.lineage, known.epoch)
+        }));
     }
 
     /// Applies a delivery to a reader's positions. If the delivery violates invariants, still applies all of it, and

@@ -54,6 +54,8 @@ pub(super) enum Item {
     Part(usize),
     /// The side that opened the connection took a frame, so the other side may send another frame.
     Room,
+    /// A subscriber asks for its cursors.
+    Cursors,
     /// Ends a connection on which a node fetches past messages for a subscriber. The serving node has sent all
     /// requested messages.
     Done,
@@ -225,7 +227,9 @@ impl End {
     /// Drops all frames in flight to this side, after a reset.
     pub(super) fn forget_frames(&mut self) {
         self.shared_inbox.clear();
-        self.inbox.retain(|(_, item)| !matches!(item, Item::Frame(_) | Item::Part(_) | Item::Room | Item::Done));
+        self.inbox.retain(|(_, item)| {
+            !matches!(item, Item::Frame(_) | Item::Part(_) | Item::Room | Item::Cursors | Item::Done)
+        });
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use broky_proto::checkpoint::Checkpoints;
 use broky_proto::id::{Member, VBucketCount};
 use broky_proto::time::Timestamp;
 use broky_ring::command::Command;
@@ -126,6 +127,8 @@ pub(super) struct World {
     pub(super) nodes: Vec<Node>,
     pub(super) producers: Vec<Producer>,
     pub(super) readers: Vec<Reader>,
+    /// The readers with checkpoints count as one client.
+    pub(super) checkpoints: Checkpoints,
     pub(super) groups: Groups,
     pub(super) shop: Shop,
     pub(super) desk: Desk,
@@ -182,6 +185,7 @@ impl World {
             nodes: Vec::new(),
             producers: Vec::new(),
             readers: Vec::new(),
+            checkpoints: Checkpoints::default(),
             groups: Groups::new(seed),
             shop: Shop::new(options),
             desk: Desk::new(options),
@@ -199,6 +203,9 @@ impl World {
         };
         (0..options.nodes).for_each(|_| world.add_node());
         (0..options.producers).for_each(|_| world.add_producer());
+        for _ in 0..options.crowd {
+            world.add_quiet_reader();
+        }
         for _ in 0..options.readers {
             world.add_reader();
         }

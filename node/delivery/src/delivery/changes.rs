@@ -9,7 +9,7 @@ use broky_proto::id::{Epoch, Lineage, Offset, VBucketId};
 use broky_proto::v1::{self, ErrorCode, GapReason};
 
 use super::Delivery;
-use crate::feed::gap;
+use crate::feed::{gap, vbucket_of};
 use crate::subscription::SubscriptionId;
 use crate::view::{History, View};
 
@@ -60,7 +60,7 @@ impl Delivery {
     fn end_unfinished_parts(&mut self, vbucket: VBucketId, wake: &mut Vec<SubscriptionId>) {
         let end = self.feed.view(vbucket).log().end();
         let refusal = Refusal::new(ErrorCode::NotReady, format!("vbucket {vbucket} is not in sync at this node"));
-        self.readers.end_where(&refusal, wake, |subscription| {
+        self.readers.end_catching_up(&refusal, wake, |subscription| {
             !subscription.is_local && subscription.resuming.as_ref().is_some_and(|it| it.end_of(vbucket) > end)
         });
     }
@@ -81,12 +81,15 @@ impl Delivery {
         self.begin_waiting(wake);
     }
 
-    /// Sends the error `NotReady` to each subscription that can match messages of the vbucket, and ends the
-    /// subscription. Its client then resumes at another node.
-    pub fn end_readers_of(&mut self, vbucket: VBucketId, wake: &mut Vec<SubscriptionId>) {
+    /// Sends the error `NotReady` to each subscription that can match messages of these vbuckets, and ends the
+    /// subscription. Its client then resumes at another node. The vbuckets must ascend.
+    pub fn end_readers_of(&mut self, vbuckets: &[VBucketId], wake: &mut Vec<SubscriptionId>) {
+        let Some(vbucket) = vbuckets.first() else { return };
+        let has_any = |wanted: &Vec<VBucketId>| wanted.iter().any(|it| vbuckets.binary_search(it).is_ok());
         let reason = format!("vbucket {vbucket} is not available at this node at present");
         self.readers.end_where(&Refusal::new(ErrorCode::NotReady, reason), wake, |subscription| {
-            subscription.ended.is_none() && self.interests.at(subscription.interest).may_want_vbucket(vbucket)
+            subscription.ended.is_none()
+                && self.interests.at(subscription.interest).vbuckets.as_ref().is_none_or(has_any)
         });
     }
 
@@ -95,7 +98,7 @@ impl Delivery {
     pub fn drop_retained(&mut self, vbucket: VBucketId, wake: &mut Vec<SubscriptionId>) {
         self.retained.clear(vbucket);
         let refusal = Refusal::new(ErrorCode::NotReady, format!("the values of vbucket {vbucket} left this node"));
-        self.readers.end_where(&refusal, wake, |subscription| {
+        self.readers.end_catching_up(&refusal, wake, |subscription| {
             subscription.filling.as_ref().is_some_and(|filling| filling.needs_values(vbucket))
         });
     }
@@ -105,7 +108,7 @@ impl Delivery {
     fn end_readers_of_history(&mut self, vbucket: VBucketId, wake: &mut Vec<SubscriptionId>) {
         let since = self.feed.view(vbucket).since;
         let refusal = Refusal::new(ErrorCode::NotReady, format!("vbucket {vbucket} came anew to this node"));
-        self.readers.end_where(&refusal, wake, |subscription| {
+        self.readers.end_catching_up(&refusal, wake, |subscription| {
             subscription.resuming.as_ref().is_some_and(|resuming| *resuming.since.at(vbucket) == since)
         });
     }
@@ -163,8 +166,8 @@ impl Delivery {
         let target = &mut self.feed.blocks;
         let seq = target.tail();
         target.push_gaps(Box::new([gap]));
-        for interest in self.interests.values_mut() {
-            self.readers.leave_live(interest.take_live(), seq, wake);
+        for interest in self.interests.subscribed_to(vbucket_of(&gap)) {
+            self.readers.leave_live(self.interests.at_mut(interest).take_live(), seq, wake);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Opening a subscription: validation, start position and confirmation.
 
-use std::ops::RangeBounds;
+use std::borrow::Cow;
 
 use broky_proto::error::Refusal;
 use broky_proto::frame;
@@ -12,8 +12,9 @@ use super::Delivery;
 use crate::blocks::BlockSeq;
 use crate::feed::vbucket_of;
 use crate::fill::{Filling, Range};
-use crate::interest::{InterestId, InterestKey, at_most};
+use crate::interest::{InterestKey, at_most};
 use crate::latest::Latest;
+use crate::readers::CURSORS_EVERY_HEARTBEATS;
 use crate::start::{Begin, Readiness, values_end};
 use crate::subscription::{Resuming, Subscription, SubscriptionId};
 
@@ -42,6 +43,10 @@ impl Delivery {
         let id = self.insert(key, open, true);
         let subscription = self.readers.at_mut(id);
         let interest = self.interests.at(subscription.interest);
+        if let Some(refusal) = interest.refusal.as_deref().cloned() {
+            self.close(id);
+            return Err(refusal);
+        }
         if !unseen.is_empty() || !Readiness::of(interest, &mut self.feed).is_enough_for(interest, &self.feed) {
             subscription.opening = Some(Box::new(open.clone()));
             let interest = subscription.interest;
@@ -65,6 +70,7 @@ impl Delivery {
         let subscription = self.readers.at_mut(id);
         let start = open.start.as_ref().and_then(|start| start.start.as_ref());
         subscription.is_source = true;
+        self.interests.at_mut(subscription.interest).has_source = true;
         subscription.heartbeats.is_due = !matches!(start, None | Some(Start::Live(_)));
         Ok(id)
     }
@@ -119,54 +125,21 @@ impl Delivery {
         self.feed.live_start().iter().all(|stretch| stretch.is_complete && !stretch.has_relayed)
     }
 
-    /// Starts each waiting subscription if this node can now serve all vbuckets of that subscription.
-    pub(super) fn begin_waiting(&mut self, wake: &mut Vec<SubscriptionId>) {
-        self.begin_waiting_in(.., wake);
-    }
-
-    /// Like [`Delivery::begin_waiting`], for the subscriptions with one interest.
-    pub(super) fn begin_waiting_for(&mut self, interest: InterestId, wake: &mut Vec<SubscriptionId>) {
-        self.begin_waiting_in((interest, SubscriptionId::MIN)..=(interest, SubscriptionId::MAX), wake);
-    }
-
-    fn begin_waiting_in(
-        &mut self,
-        range: impl RangeBounds<(InterestId, SubscriptionId)>,
-        wake: &mut Vec<SubscriptionId>,
-    ) {
-        if self.readers.waiting.is_empty() {
-            return;
-        }
-        let readiness = Readiness::new(&mut self.feed);
-        let behind = &self.readers.behind;
-        let is_ready = |(interest, id): &(InterestId, _)| {
-            !behind.contains_key(id) && readiness.is_enough_for(self.interests.at(*interest), &self.feed)
-        };
-        for (_, id) in self.readers.waiting.extract_if(range, is_ready).collect::<Vec<_>>() {
-            let Some(open) = self.readers.get_mut(id).and_then(|subscription| subscription.opening.take()) else {
-                unreachable!("{id:?} waits without a request to open it");
-            };
-            if let Err(refusal) = self.begin(id, &open) {
-                self.end(id, refusal);
-            }
-            wake.push(id);
-        }
-    }
-
     fn insert(&mut self, key: InterestKey, open: &v1::Open, is_local: bool) -> SubscriptionId {
-        let interest = self.interests.acquire(key, self.feed.tail());
+        let interest = self.interests.subscribe(key, self.feed.tail());
         if is_local {
             self.interests.add_reader(interest);
         }
         self.readers.insert(Subscription::new(interest, open, is_local, self.feed.blocks.bytes_total))
     }
 
-    fn begin(&mut self, id: SubscriptionId, open: &v1::Open) -> Result<(), Refusal> {
+    pub(super) fn begin(&mut self, id: SubscriptionId, open: &v1::Open) -> Result<(), Refusal> {
         let start = open.start.as_ref().and_then(|start| start.start.as_ref());
         if matches!(start, None | Some(Start::Live(_))) && open.until.is_empty() {
             self.begin_live(id);
             return Ok(());
         }
+        let mut resumed = Cow::default();
         let mut begin = match start {
             None | Some(Start::Live(_)) => Begin::live(&self.feed),
             Some(Start::Earliest(_)) => Begin::earliest(&self.feed),
@@ -176,7 +149,8 @@ impl Delivery {
             Some(Start::Latest(latest)) => Begin::latest(&self.feed, *latest),
             Some(Start::Resume(resume)) => {
                 self.info.check_cluster(resume)?;
-                Begin::resume(&self.feed, &resume.cursors)?
+                resumed = cursors_of(resume)?;
+                Begin::resume(&self.feed, &resumed)?
             }
         };
         if !open.until.is_empty() {
@@ -203,7 +177,7 @@ impl Delivery {
                 *from = range.to.max(*from);
             }
         }
-        let cursors = self.feed.cursors(interest, |vbucket, _| *from.at(vbucket));
+        let mut cursors = self.feed.cursors(interest, |vbucket, _| *from.at(vbucket));
         let latest = if let Some(Start::Latest(latest)) = start { Some(*latest) } else { None };
         let latest = latest.map(|latest| {
             let mut below = self.feed.per_vbucket(|view| values_end(latest, view.seen().end()));
@@ -211,6 +185,12 @@ impl Delivery {
             Latest::new(below)
         });
         subscription.filling = Filling::new(&elsewhere, &cursors, latest);
+        if open.client_id != 0 && !resumed.is_empty() {
+            omit_known(&mut cursors, &resumed);
+            // The position can be old. Without early cursors, a second failover could find it evicted.
+            subscription.heartbeats.cursors_at_bytes = 0;
+            subscription.heartbeats.since_cursors = CURSORS_EVERY_HEARTBEATS;
+        }
         let confirmation = subscription.is_confirmed().then(|| self.info.confirmation(gaps, cursors));
         if !elsewhere.is_empty() {
             self.fills.push((id, elsewhere));
@@ -232,7 +212,11 @@ impl Delivery {
     /// Sets the start position of a subscription. If the position is at the end of the feed, the reader waits there for
     /// the next matching message.
     fn start(&mut self, id: SubscriptionId, next: BlockSeq, resuming: Option<Box<Resuming>>, first: Option<Bytes>) {
+        if resuming.is_some() || self.readers.at_mut(id).filling.is_some() {
+            self.readers.catching_up.insert(id);
+        }
         let subscription = self.readers.at_mut(id);
+        subscription.heartbeats.checkpoint = self.checkpoint.number;
         subscription.resuming = resuming;
         subscription.confirmation = first;
         if next == self.feed.tail() {
@@ -243,6 +227,24 @@ impl Delivery {
             self.readers.lagging.insert(id);
         }
     }
+}
+
+fn cursors_of(resume: &v1::Resume) -> Result<Cow<'_, [v1::Cursor]>, Refusal> {
+    let Some(packed) = &resume.packed else { return Ok(Cow::Borrowed(&resume.cursors)) };
+    let cursors = packed.unpack().filter(|_| resume.cursors.is_empty());
+    cursors
+        .map(Cow::Owned)
+        .ok_or_else(|| Refusal::new(ErrorCode::Malformed, "`packed` is damaged, or comes with `cursors`"))
+}
+
+/// Removes the cursors that the client has named itself. A new epoch alone changes no position.
+fn omit_known(cursors: &mut Vec<v1::Cursor>, known: &[v1::Cursor]) {
+    let mut known = known.iter().peekable();
+    cursors.retain(|cursor| {
+        while known.next_if(|it| it.vbucket < cursor.vbucket).is_some() {}
+        // Offset 0 stands for a vbucket in which the client has no position.
+        cursor.offset == 0 || known.peek().is_none_or(|it| **it != v1::Cursor { epoch: it.epoch, ..*cursor })
+    });
 }
 
 /// Maximum number of subscriptions per shard.

@@ -115,7 +115,7 @@ impl Delivery {
 
     fn interests_in(&self, key: &[u8], key_partition: &[u8]) -> Vec<InterestId> {
         let mut interests = Vec::new();
-        self.interests.find(key, true, &mut interests);
+        self.interests.find(key, key_partition, true, &mut interests);
         let partition = if key_partition.is_empty() { key } else { key_partition };
         interests.retain(|id| self.interests.at(*id).wants_partition(partition));
         interests

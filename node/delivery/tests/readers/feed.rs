@@ -135,6 +135,7 @@ impl Feed {
                     spans.iter().for_each(|span| self.delivery.view_mut(span.vbucket).pass_relayed_to(span.end));
                     self.delivery.confirm_want(WantId(name), &mut wake);
                 }
+                Relayed::Refused(name) => panic!("interest {name} is refused"),
                 Relayed::Passed(spans, _) => {
                     spans.iter().for_each(|span| self.delivery.view_mut(span.vbucket).pass_relayed_to(span.end));
                 }

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may fail")]
 
 mod claims;
+mod crowds;
 mod feed;
 mod joined;
 mod latest;

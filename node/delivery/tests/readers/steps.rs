@@ -10,7 +10,7 @@ use crate::feed::{CLUSTER, Feed, Received, VBUCKET, earliest, latest, resume};
 const SIZES: [usize; 2] = [1_200, 12_000];
 
 /// A feed with this many messages of the key `common`, and then one of the key `rare`.
-fn history(messages: usize, per_block: usize) -> Feed {
+pub(crate) fn history(messages: usize, per_block: usize) -> Feed {
     let mut feed = Feed::new(0);
     for _ in 0..messages / per_block {
         feed.block(&vec!["common"; per_block]);
@@ -20,7 +20,7 @@ fn history(messages: usize, per_block: usize) -> Feed {
 }
 
 /// The number of polls up to the next frame, and that frame.
-fn next_frame(feed: &mut Feed, id: SubscriptionId) -> (usize, Bytes) {
+pub(crate) fn next_frame(feed: &mut Feed, id: SubscriptionId) -> (usize, Bytes) {
     for polls in 1..1_000 {
         match feed.delivery.poll(id) {
             Poll::Frame(frame) => return (polls, frame.bytes),

@@ -59,6 +59,8 @@ pub(crate) struct Memory {
     pub(crate) has_pending_values: bool,
     /// The sum of `heaps`.
     pub(crate) group_heap_bytes: usize,
+    /// See [`Allocator::count_interests`].
+    interest_bytes: usize,
     heaps: BTreeMap<Heap, usize>,
 }
 
@@ -81,6 +83,7 @@ impl Memory {
             producers: ProducerCounts::new(config.vbuckets, &config.memory),
             has_pending_values: false,
             group_heap_bytes: 0,
+            interest_bytes: 0,
             heaps: BTreeMap::new(),
         }
     }
@@ -96,7 +99,7 @@ impl Memory {
     #[inline]
     pub(crate) fn used_bytes(&self, delivery: &Delivery) -> usize {
         let own = self.arenas.bytes() + self.overhead_bytes + self.producers.bytes() + self.group_heap_bytes;
-        own + delivery.retained().bytes() + delivery.feed().spared_bytes()
+        own + delivery.retained().bytes() + delivery.feed().spared_bytes() + self.interest_bytes
     }
 
     /// The memory of groups at all shards of the node.
@@ -110,7 +113,17 @@ impl Memory {
 
     /// The node's memory that the history cannot use.
     pub(crate) fn unevictable_bytes(&self, config: &ShardConfig, own: &Retained) -> usize {
-        self.value_and_group_bytes(config, own) + self.order.waste_bytes
+        // The shards of a node have about the same interests.
+        let interest_bytes = self.interest_bytes * usize::from(config.shards);
+        self.value_and_group_bytes(config, own) + interest_bytes + self.order.waste_bytes
+    }
+
+    /// The room for the interests of other nodes at this shard. They may take half of the node's memory, and three quarters
+    /// together with the values and groups. A thirty-second is always theirs.
+    pub(crate) fn room_for_interests(&self, config: &ShardConfig, own: &Retained) -> usize {
+        let limit_bytes = config.memory.limit_bytes();
+        let left_bytes = (limit_bytes / 4 * 3).saturating_sub(self.value_and_group_bytes(config, own));
+        left_bytes.clamp(limit_bytes / 32, limit_bytes / 2) / usize::from(config.shards)
     }
 
     fn value_and_group_bytes(&self, config: &ShardConfig, own: &Retained) -> usize {
@@ -179,6 +192,23 @@ impl Allocator<'_> {
     pub(crate) fn count_heap(&mut self, heap: Heap, bytes: usize, out: &mut Outbox) {
         let has_grown = bytes > self.memory.heaps.insert(heap, bytes).unwrap_or(0);
         self.memory.group_heap_bytes = self.memory.heaps.values().sum();
+        self.note_heap(has_grown, out);
+    }
+
+    /// Counts the interests of other nodes, up to their room. They exceed it after a failover, or when values have grown. Only
+    /// the limit of the process covers that excess, because it must not leave new messages without an arena.
+    pub(crate) fn count_interests(&mut self, out: &mut Outbox) {
+        let bytes = match self.delivery.relay_bytes() {
+            0 => 0,
+            bytes => bytes.min(self.memory.room_for_interests(self.config, self.delivery.retained())),
+        };
+        let before = std::mem::replace(&mut self.memory.interest_bytes, bytes);
+        if bytes != before {
+            self.note_heap(bytes > before, out);
+        }
+    }
+
+    fn note_heap(&mut self, has_grown: bool, out: &mut Outbox) {
         self.publish_usage();
         if has_grown {
             self.enforce_budget(out);

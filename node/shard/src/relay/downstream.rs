@@ -20,10 +20,11 @@ use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
 use crate::outbox::Frame;
 use crate::post::Opening;
 
-/// Changes the interests or the watched vbuckets of a relay.
+/// Changes the interests or the watched vbuckets of a relay. The interests of all relays may take `room_bytes`.
 pub(crate) fn handle_request(
     delivery: &mut Delivery,
     vbuckets: VBucketCount,
+    room_bytes: usize,
     id: RelayId,
     frame: to_owner::Frame,
 ) -> Result<(), PeerError> {
@@ -31,7 +32,11 @@ pub(crate) fn handle_request(
         to_owner::Frame::Want(want) => {
             let key = InterestKey::parse(&want.patterns, &want.key_partitions)
                 .map_err(|refusal| PeerError::Malformed(refusal.reason))?;
-            delivery.relays().add_interest(id, want.interest, key);
+            if want.may_refuse && !delivery.relays().has_room_for(&key, room_bytes) {
+                delivery.relays().refuse_interest(id, want.interest);
+            } else {
+                delivery.relays().add_interest(id, want.interest, key);
+            }
         }
         to_owner::Frame::Unwant(unwant) => delivery.relays().remove_interest(id, unwant.interest),
         to_owner::Frame::Watch(watch) => {
@@ -85,8 +90,9 @@ pub(crate) fn frame_of(relayed: Relayed) -> Frame {
             return Frame { head: encode_relayed(&meta, body.len()), body };
         }
         Relayed::Wanted(interest, passed) => {
-            to_relay::Frame::Wanted(Wanted { interest, passed: Some(spans_of(&passed)) })
+            to_relay::Frame::Wanted(Wanted { interest, passed: Some(spans_of(&passed)), is_refused: false })
         }
+        Relayed::Refused(interest) => to_relay::Frame::Wanted(Wanted { interest, passed: None, is_refused: true }),
         Relayed::Passed(spans, news) => {
             to_relay::Frame::Passed(Passed { spans: Some(spans_of(&spans)), news: news.into() })
         }

@@ -3,5 +3,7 @@
 
 pub(crate) mod downstream;
 pub(crate) mod histories;
+mod joint;
 pub(crate) mod upstream;
 pub(crate) mod visible;
+mod wants;

@@ -3,7 +3,7 @@
 //!
 //! Each shard arranges the relays for the vbuckets that it owns. It sends two kinds of requests to their leaders:
 //!
-//! 1. The *interests*: the patterns and key_partitions of all subscriptions at this node. Leaders relay only matching
+//! 1. The [*interests*](super::wants): the patterns and key_partitions of all subscriptions at this node. Leaders relay only matching
 //!    messages.
 //! 2. A *watch* for each vbucket: the request to start relaying that vbucket.
 //!
@@ -17,18 +17,20 @@ use std::time::Duration;
 
 use broky_delivery::{ArenaId, Block, Delivery, History, InterestKey, Run, Want, WantId};
 use broky_proto::data_v1::{
-    self, Left, News, Passed, RelayedBlock, Spans, Unwant, Unwatch, Wanted, Watch, WatchVBucket, Watching, to_owner,
+    self, Left, News, Passed, RelayedBlock, Spans, Unwatch, Wanted, Watch, WatchVBucket, Watching, to_owner,
 };
+use broky_proto::error::Refusal;
 use broky_proto::id::{Epoch, Lineage, Member, Offset, VBucketCount, VBucketId};
 use broky_proto::planted::Bug;
 use broky_proto::relay::{Span, encode_to_owner};
 use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
 use broky_proto::time::Timestamp;
-use broky_proto::v1::Gap;
+use broky_proto::v1::{ErrorCode, Gap};
 use broky_proto::vbucket_map::VBucketMap;
 use bytes::Bytes;
 
 use super::histories::Histories;
+use super::wants::{Changed, NewWant, Wants};
 use crate::cluster_view::ClusterView;
 use crate::config::ShardConfig;
 use crate::ids::UpstreamId;
@@ -74,35 +76,13 @@ impl Source {
     }
 }
 
-/// An interest (patterns and key partitions) that subscriptions at this node have.
-#[derive(Debug)]
-struct Asked {
-    key: InterestKey,
-    want: WantId,
-    /// Links to leaders that have not confirmed this interest yet.
-    pending: BTreeSet<UpstreamId>,
-}
-
-/// The vbuckets that have got their first interest, or lost their last one. Only these need a review after an opening or closing.
-#[derive(Default, Debug)]
-struct Changed {
-    is_all: bool,
-    vbuckets: Vec<VBucketId>,
-}
-
 /// The vbuckets that other nodes relay to this shard, and the interests of this node's subscriptions.
 #[derive(Debug)]
 pub(crate) struct Upstreams {
     links: BTreeMap<UpstreamId, Member>,
-    asked: BTreeMap<u64, Asked>,
-    /// The name under which the leaders know each interest.
-    names: BTreeMap<WantId, u64>,
+    wants: Wants,
+    /// The id of the latest watch.
     next_name: u64,
-    /// Number of interests that do not filter by key_partition. These interests can match messages in every vbucket.
-    wide: usize,
-    /// For each vbucket: the number of interests with a key_partition filter that selects this vbucket.
-    narrow: VBucketMap<u32>,
-    changed: Changed,
     sources: VBucketMap<Source>,
     /// Per vbucket: the first tick at which readers have waited for it. Readers wait while no node relays the vbucket
     /// and this node has no in-sync copy. `None` while no reader waits.
@@ -118,12 +98,8 @@ impl Upstreams {
     pub(crate) fn new(vbuckets: VBucketCount) -> Self {
         Self {
             links: BTreeMap::new(),
-            asked: BTreeMap::new(),
-            names: BTreeMap::new(),
+            wants: Wants::new(vbuckets),
             next_name: 0,
-            wide: 0,
-            changed: Changed::default(),
-            narrow: VBucketMap::new(vbuckets, |_| 0),
             sources: VBucketMap::new(vbuckets, |_| Source::None),
             missing_since: VBucketMap::new(vbuckets, |_| None),
             unrated: VBucketMap::new(vbuckets, |_| 0),
@@ -134,7 +110,7 @@ impl Upstreams {
 
     /// Whether this shard's vbuckets have subscribers at this node.
     pub(crate) fn is_read(&self) -> bool {
-        !self.asked.is_empty()
+        !self.wants.is_empty()
     }
 
     /// Whether there is no link to a node that relays messages.
@@ -144,7 +120,7 @@ impl Upstreams {
 
     /// Whether a subscription at this node can match messages of the vbucket.
     pub(crate) fn wants(&self, vbucket: VBucketId) -> bool {
-        self.wide > 0 || *self.narrow.at(vbucket) > 0
+        self.wants.has(vbucket)
     }
 
     pub(crate) fn wanted(&self, config: &ShardConfig, cluster: &ClusterView) -> Vec<Member> {
@@ -177,28 +153,6 @@ impl Upstreams {
         }
         news
     }
-
-    fn count(&mut self, key: &InterestKey, vbuckets: VBucketCount, is_more: bool) {
-        let Some(selected) = key.vbuckets(vbuckets) else {
-            let before = self.wide;
-            self.wide = if is_more { before + 1 } else { before - 1 };
-            self.changed.is_all |= before == 0 || self.wide == 0;
-            return;
-        };
-        for vbucket in selected {
-            let was_wanted = self.wants(vbucket);
-            let count = self.narrow.at_mut(vbucket);
-            *count = if is_more { *count + 1 } else { *count - 1 };
-            if self.wants(vbucket) != was_wanted {
-                self.changed.vbuckets.push(vbucket);
-            }
-        }
-    }
-}
-
-fn want(name: u64, key: &InterestKey) -> to_owner::Frame {
-    let (patterns, key_partitions) = key.to_parts();
-    to_owner::Frame::Want(data_v1::Want { interest: name, patterns, key_partitions })
 }
 
 /// Receives the vbuckets that other nodes relay to this shard.
@@ -220,18 +174,18 @@ pub(crate) struct RelayedHeader {
 impl Relay<'_> {
     /// Handles added and removed interests.
     pub(crate) fn handle_wants(&mut self, wants: Vec<Want>, out: &mut Outbox) {
+        let mut changed = Changed::default();
         for want in wants {
             match want {
-                Want::Begun(id, key) => self.begin_want(id, key, out),
-                Want::Ended(id) => self.end_want(id, out),
+                Want::Begun(id, key) => self.begin_want(id, key, &mut changed, out),
+                Want::Ended(id) => self.end_want(id, &mut changed, out),
             }
         }
-        let Changed { is_all, mut vbuckets } = std::mem::take(&mut self.upstreams.changed);
+        let Changed { is_all, vbuckets } = changed;
         out.has_new_wants |= is_all || !vbuckets.is_empty();
         if is_all && !self.is_read_locally() {
             self.rewatch(out);
         } else if !vbuckets.is_empty() {
-            vbuckets.retain(|vbucket| self.config.owns(*vbucket));
             self.rewatch_only(vbuckets, out);
         }
     }
@@ -242,41 +196,35 @@ impl Relay<'_> {
         upstreams.is_read() && upstreams.is_unused() && !upstreams.lacks_vbuckets && self.delivery.has_all_logs()
     }
 
-    fn begin_want(&mut self, id: WantId, key: InterestKey, out: &mut Outbox) {
-        let upstreams = &mut *self.upstreams;
-        upstreams.next_name += 1;
-        let name = upstreams.next_name;
-        upstreams.count(&key, self.config.vbuckets, true);
-        for link in upstreams.links.keys() {
-            out.to_upstreams.push((*link, encode_to_owner(want(name, &key)).into()));
-        }
-        upstreams.names.insert(id, name);
-        upstreams.asked.insert(name, Asked { key, want: id, pending: upstreams.links.keys().copied().collect() });
-        if upstreams.links.is_empty() {
+    fn begin_want(&mut self, id: WantId, key: InterestKey, changed: &mut Changed, out: &mut Outbox) {
+        let Upstreams { wants, links, sources, .. } = self.upstreams;
+        let mut vbuckets = key.vbuckets(self.config.vbuckets);
+        let links: BTreeSet<_> = match &mut vbuckets {
+            Some(vbuckets) => {
+                vbuckets.retain(|vbucket| self.config.owns(*vbucket));
+                vbuckets.iter().filter_map(|vbucket| sources.at(*vbucket).link()).collect()
+            }
+            None => links.keys().copied().collect(),
+        };
+        if links.is_empty() {
             self.delivery.confirm_want(id, &mut out.woken_parts);
         }
+        let may_refuse = self.delivery.may_refuse_want(id);
+        wants.begin(NewWant { id, key, vbuckets, may_refuse }, Vec::from_iter(links), changed, out);
     }
 
-    fn end_want(&mut self, id: WantId, out: &mut Outbox) {
+    fn end_want(&mut self, id: WantId, changed: &mut Changed, out: &mut Outbox) {
         let upstreams = &mut *self.upstreams;
-        let known = upstreams.names.remove(&id).and_then(|name| upstreams.asked.remove_entry(&name));
-        let Some((name, asked)) = known else { unreachable!("{id:?} has ended without a beginning") };
-        upstreams.count(&asked.key, self.config.vbuckets, false);
-        if upstreams.asked.is_empty() && upstreams.lacks_vbuckets {
+        upstreams.wants.end(id, upstreams.links.keys().copied(), changed, out);
+        if upstreams.wants.is_empty() && upstreams.lacks_vbuckets {
             // Without interests, `rewatch` may skip all vbuckets. The next subscription must not inherit this wait.
             upstreams.missing_since.values_mut().for_each(|since| *since = None);
-        }
-        for link in upstreams.links.keys() {
-            let frame = to_owner::Frame::Unwant(Unwant { interest: name });
-            out.to_upstreams.push((*link, encode_to_owner(frame).into()));
         }
     }
 
     pub(crate) fn handle_upstream_open(&mut self, id: UpstreamId, member: Member, out: &mut Outbox) {
         self.upstreams.links.insert(id, member);
-        for (name, asked) in &self.upstreams.asked {
-            out.to_upstreams.push((id, encode_to_owner(want(*name, &asked.key)).into()));
-        }
+        self.upstreams.wants.send_wide(id, out);
         self.rewatch(out);
     }
 
@@ -289,22 +237,8 @@ impl Relay<'_> {
                 self.leave_source(vbucket);
             }
         }
-        // A new subscription waits until the leader on each link has confirmed its interest. The closed link can no
-        // longer confirm, so treat it as confirmed.
-        //
-        // The wait ensures that no leader filters out messages that the subscription wants. That cannot happen on a
-        // replacement link either: the shard sends all interests on it before it asks for any vbucket.
-        for name in self.upstreams.asked.keys().copied().collect::<Vec<_>>() {
-            self.note_answered(name, id, out);
-        }
+        self.delivery.confirm_wants(&self.upstreams.wants.handle_closed(id), &mut out.woken_parts);
         self.rewatch(out);
-    }
-
-    fn note_answered(&mut self, name: u64, id: UpstreamId, out: &mut Outbox) {
-        let Some(asked) = self.upstreams.asked.get_mut(&name) else { return };
-        if asked.pending.remove(&id) && asked.pending.is_empty() {
-            self.delivery.confirm_want(asked.want, &mut out.woken_parts);
-        }
     }
 
     fn leave_source(&mut self, vbucket: VBucketId) {
@@ -318,7 +252,7 @@ impl Relay<'_> {
     /// are no longer needed.
     pub(crate) fn rewatch(&mut self, out: &mut Outbox) {
         self.upstreams.lacks_vbuckets = false;
-        if self.upstreams.asked.is_empty() && self.upstreams.links.is_empty() {
+        if self.upstreams.wants.is_empty() && self.upstreams.links.is_empty() {
             return;
         }
         self.rewatch_only(self.config.owned().collect(), out);
@@ -340,6 +274,7 @@ impl Relay<'_> {
                     unwatch.entry(present).or_default().vbuckets.push(number);
                 }
                 if let Some(link) = wanted {
+                    self.upstreams.wants.send_narrow(vbucket, link, |it| self.upstreams.links.contains_key(it), out);
                     self.upstreams.next_name += 1;
                     let name = self.upstreams.next_name;
                     *self.upstreams.sources.at_mut(vbucket) = Source::Asked(link, name);
@@ -388,19 +323,28 @@ impl Relay<'_> {
         if !self.upstreams.lacks_vbuckets {
             return;
         }
+        let mut overdue = Vec::new();
         for vbucket in self.config.owned().filter(|vbucket| self.is_missing(*vbucket)).collect::<Vec<_>>() {
             let since = self.upstreams.missing_since.at_mut(vbucket).get_or_insert(now);
             if now.since(*since) >= PATIENCE {
                 *since = now;
-                self.delivery.end_readers_of(vbucket, &mut out.woken_parts);
+                overdue.push(vbucket);
             }
         }
+        self.delivery.end_readers_of(&overdue, &mut out.woken_parts);
     }
 
-    /// Handles a leader's confirmation of an interest.
+    /// Handles a leader's answer to an interest.
     pub(crate) fn handle_wanted(&mut self, id: UpstreamId, wanted: Wanted, out: &mut Outbox) -> Result<(), PeerError> {
         self.skip_spans(self.attached_spans(id, &wanted.passed.unwrap_or_default())?.0);
-        self.note_answered(wanted.interest, id, out);
+        let want = WantId(wanted.interest);
+        if wanted.is_refused {
+            let reason = "the subscriptions of the cluster fill their room in a node's --memory: raise it, or name the \
+                          key_partitions of each subscription";
+            self.delivery.refuse_want(want, Refusal::new(ErrorCode::Overloaded, reason), &mut out.woken_parts);
+        } else if self.upstreams.wants.handle_answer(want, id) {
+            self.delivery.confirm_want(want, &mut out.woken_parts);
+        }
         Ok(())
     }
 

@@ -319,6 +319,7 @@ impl Shard {
         self.relay().rewatch(out);
         let now = self.now;
         self.relay().end_overdue_readers(now, out);
+        self.allocator().count_interests(out);
         self.settle_subscriptions(out);
         if self.now.since(self.periodic.passed_at) >= PASS_PERIOD {
             self.periodic.passed_at = self.now;

@@ -45,6 +45,7 @@ impl Shard {
         if !out.woken_parts.is_empty() {
             self.poster().serve_woken_parts(cluster_ns, out);
         }
+        self.chores.defer_delivery(&self.delivery, out);
         if out.replies.is_empty() && out.posts.is_empty() {
             return Vec::new();
         }
@@ -89,6 +90,10 @@ impl Shard {
             Some(Chore::AnswerPull(id, pull)) => self.poster().answer_pull(cluster_ns, id, pull, out),
             Some(Chore::SendValues(id)) => self.send_values(id, out),
             Some(Chore::FreeValues) => self.free_dropped_values(out),
+            Some(Chore::Delivery) => {
+                self.delivery.step(&mut out.woken_parts);
+                self.allocator().count_interests(out);
+            }
             None => {}
         }
         self.settle_subscriptions(out);

@@ -81,7 +81,7 @@ impl Shard {
         }
     }
 
-    /// Lets each part of a [source](Shard::open_group_source) send its cursors when it has caught up.
+    /// Lets each part of a subscription send its cursors when it has caught up.
     pub fn ask_cursors(&mut self, id: ReaderId, out: &mut Outbox) {
         if let Some(part) = self.readers.get(id).and_then(|merge| merge.tell_parts(|| ToPart::Cursors, &mut out.posts))
         {
@@ -176,6 +176,7 @@ impl Shard {
             }
         }
         self.fetcher().ask_for_histories(out);
+        self.chores.defer_delivery(&self.delivery, out);
     }
 }
 
@@ -186,7 +187,7 @@ impl Shard {
         self.delivery.relays().open()
     }
 
-    /// Closes a link on which this node relays messages.
+    /// Closes a link on which this node relays messages. From the next tick on, the shard releases its interests.
     pub fn close_relay(&mut self, id: RelayId) {
         self.delivery.relays().close(id);
     }
@@ -201,7 +202,9 @@ impl Shard {
         frame: to_owner::Frame,
         out: &mut Outbox,
     ) -> Result<(), PeerError> {
-        handle_request(&mut self.delivery, self.config.vbuckets, id, frame)?;
+        let room_bytes = self.memory.room_for_interests(&self.config, self.delivery.retained());
+        handle_request(&mut self.delivery, self.config.vbuckets, room_bytes, id, frame)?;
+        self.allocator().count_interests(out);
         out.collect_woken_relays(&mut self.delivery);
         Ok(())
     }
@@ -258,6 +261,7 @@ impl Shard {
             }
         }
         self.delivery.begin_current(&mut out.woken_parts);
+        self.settle_subscriptions(out);
         Ok(())
     }
 
@@ -286,6 +290,7 @@ impl Shard {
     /// Handles the end of a stream of older messages from another node. `is_whole` is false when the stream broke.
     pub fn handle_history_end(&mut self, name: HistoryId, is_whole: bool, out: &mut Outbox) {
         self.fetcher().handle_history_end(name, is_whole, out);
+        self.chores.defer_delivery(&self.delivery, out);
     }
 
     /// Whether the request `name` for older messages still waits for the leader to report their start offsets. This
@@ -293,6 +298,12 @@ impl Shard {
     #[must_use]
     pub fn is_history_unheard(&self, name: HistoryId) -> bool {
         self.upstreams.histories.is_unheard(name, &self.delivery)
+    }
+
+    /// Whether the request `name` serves many subscriptions. A leader has one such request at most, and it never pauses.
+    #[must_use]
+    pub fn is_history_joint(&self, name: HistoryId) -> bool {
+        self.upstreams.histories.is_joint(name)
     }
 
     /// The length of the delivery queue of the subscription for which the request `name` fetches older messages. `None`

@@ -10,6 +10,7 @@
 mod across;
 mod cluster;
 mod copied;
+mod crowds;
 mod cursors;
 mod eviction;
 mod frames;

@@ -15,23 +15,31 @@ use super::outbound::poll_message;
 use crate::threads::Bulk;
 use crate::worker::Worker;
 
+/// After this many requests, a stream sends their answers, and then yields to the other tasks of its worker.
+const TURN_REQUESTS_MAX: usize = 128;
+
 /// The response body with the deliveries that another node passes on to its clients.
 pub(crate) struct RelayBody {
     worker: Arc<Worker>,
     id: RelayId,
     request: Received,
     deframer: Deframer,
+    /// The requests since the stream last yielded.
+    requests: usize,
 }
 
 impl RelayBody {
     pub(super) fn new(worker: Arc<Worker>, request: Received) -> Self {
         let id = worker.open_relay();
-        Self { worker, id, request, deframer: Deframer::new(TO_OWNER_BYTES_MAX) }
+        Self { worker, id, request, deframer: Deframer::new(TO_OWNER_BYTES_MAX), requests: 0 }
     }
 
     /// The next frame. `None` when the other node has closed the stream or sent an invalid frame.
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame>> {
-        while let Poll::Ready(message) = poll_message(&mut self.request, &mut self.deframer, cx) {
+        while self.requests < TURN_REQUESTS_MAX
+            && let Poll::Ready(message) = poll_message(&mut self.request, &mut self.deframer, cx)
+        {
+            self.requests += 1;
             let Some(message) = message else { return Poll::Ready(None) };
             let taken = message.map_err(|error| error.to_string());
             if let Err(error) = taken.and_then(|message| self.worker.take_from_relay(self.id, message)) {
@@ -39,7 +47,13 @@ impl RelayBody {
                 return Poll::Ready(None);
             }
         }
-        self.worker.poll_relay(self.id, cx).map(Some)
+        let frame = self.worker.poll_relay(self.id, cx);
+        // A frame with messages follows all answers. A relay that is always behind must still have its requests read.
+        let is_answered = !matches!(&frame, Poll::Ready(frame) if frame.body.is_empty());
+        if is_answered && std::mem::take(&mut self.requests) == TURN_REQUESTS_MAX {
+            cx.waker().wake_by_ref();
+        }
+        frame.map(Some)
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use atomic_refcell::AtomicRefCell;
 use broky_delivery::RelayId;
+use broky_proto::data_v1::to_relay;
 use broky_proto::error::Refusal;
 use broky_proto::id::Member;
 use broky_proto::relay::{decode_history, decode_to_owner, decode_to_relay};
@@ -20,6 +21,7 @@ use tokio::time::Instant;
 use super::links::Links;
 use super::{FrameQueue, Method, Outbound};
 use crate::threads::{Cell, spawn};
+use crate::worker::slice::TimeSlice;
 use crate::worker::{OnDrop, Worker};
 
 /// A subscription that starts at older messages may have to fetch them from another node. These messages are its
@@ -86,12 +88,16 @@ impl Worker {
             self.act(|shard, out| shard.handle_upstream_closed(id, out));
         });
         self.act(|shard, out| shard.handle_upstream_open(id, member, out));
+        let mut slice = TimeSlice::default();
         while !stream.is_needless_detour()
             && let Some(message) = stream.next().await
         {
-            let taken = message
-                .and_then(decode_to_relay)
-                .and_then(|frame| self.act(|shard, out| shard.handle_to_relay(id, frame, out)));
+            let frame = message.and_then(decode_to_relay);
+            // Each answer to an interest can begin a subscription, and thousands arrive in one read.
+            if matches!(frame, Ok(to_relay::Frame::Wanted(_))) {
+                slice.yield_if_over().await;
+            }
+            let taken = frame.and_then(|frame| self.act(|shard, out| shard.handle_to_relay(id, frame, out)));
             if let Err(error) = taken {
                 tracing::warn!(node = self.peers.name_of(member), %error, "a relayed stream begins anew");
                 break;
@@ -139,8 +145,9 @@ impl Worker {
         // not delay that by holding all `histories` permits. So when none is free, take a `beginnings` permit and fetch
         // only the first delivery. The shard requests the rest later.
         let is_beginning = histories.available_permits() == 0 && self.shard.read().is_history_unheard(name);
-        // `acquire` cannot fail, because the semaphores are never closed.
-        let permit = if is_beginning { beginnings.acquire().await } else { histories.acquire().await };
+        // A joint request must not wait for slow subscribers. `acquire_many` cannot fail, because the semaphores never close.
+        let permits = u32::from(!self.shard.read().is_history_joint(name));
+        let permit = if is_beginning { beginnings } else { histories }.acquire_many(permits).await;
         let (Ok(_permit), Some(_)) = (permit, self.shard.read().history_backlog(name)) else { return false };
         let queue = FrameQueue::default();
         queue.push(request.into());

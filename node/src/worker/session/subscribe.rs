@@ -11,7 +11,7 @@ use broky_proto::error::Refusal;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::start::Start;
 use broky_proto::v1::subscribe_request::Request;
-use broky_proto::v1::{ErrorCode, Open, SubscribeRequest};
+use broky_proto::v1::{Cursor, ErrorCode, Open, SubscribeRequest};
 use broky_proto::wire::Shape;
 use broky_shard::ReaderId;
 use bytes::Bytes;
@@ -108,12 +108,15 @@ impl Session {
         self.worker.clients.access.check_patterns(&self.user, &open.patterns)?;
         let filters = open.patterns.iter().chain(&open.key_partitions).map(|it| FILTER_BYTES + 4 * it.len());
         let shards = usize::from(self.worker.shard.read().config().shards);
-        let repeats = match open.start.as_ref().and_then(|start| start.start.as_ref()) {
+        let start = open.start.as_ref().and_then(|start| start.start.as_ref());
+        let repeats = match start {
             Some(Start::Resume(resume)) => resume.cursors.len().saturating_sub(self.vbuckets()),
             None | Some(Start::Live(_) | Start::Earliest(_) | Start::Latest(_)) => 0,
         };
         let bytes = shards * (PART_BYTES + filters.sum::<usize>()) + repeats * REPEAT_BYTES;
         let charge = self.charge_reader(bytes)?;
+        let is_packed = matches!(start, Some(Start::Resume(resume)) if resume.packed.is_some());
+        let request_bytes = request_bytes + if is_packed { self.vbuckets() * size_of::<Cursor>() } else { 0 };
         // The other shards compile the patterns only after the reservation has ended, so it is twice as large.
         let request_charge = (self.charge_reader(request_bytes)?, Reservation::new(2 * (bytes + request_bytes))?);
         let current = open.current_vbuckets(self.worker.shard.read().config().vbuckets);
@@ -268,7 +271,11 @@ impl<R: Requests> SubscribeCall<R> {
                 subscription.worker.note_progress(subscription.id, &progress);
                 Ok(())
             }
-            (State::Opening(_), Some(Request::Credit(_) | Request::Progress(_)) | None) => {
+            (State::Open(subscription), Some(Request::Cursors(_))) => {
+                subscription.worker.act(|shard, out| shard.ask_cursors(subscription.id, out));
+                Ok(())
+            }
+            (State::Opening(_), Some(Request::Credit(_) | Request::Progress(_) | Request::Cursors(_)) | None) => {
                 Err(violation("the first request must be `open`"))
             }
             (State::Open(_), Some(Request::Open(_))) => Err(violation("the subscription is open already")),

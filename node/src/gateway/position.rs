@@ -10,15 +10,12 @@
 //! Packing takes too long for a stream that needs an id after each message. So version 2 has the latest changes before the
 //! packed offsets: a byte with their number, and then a vbucket and an offset for each.
 
-mod pack;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use broky_proto::pack::{pack, unpack};
 use broky_proto::v1;
 use bytes::{Buf as _, Bytes};
 use thiserror::Error;
-
-use self::pack::{pack, unpack};
 
 const VERSION: u8 = 1;
 const VERSION_WITH_CHANGES: u8 = 2;

@@ -1,6 +1,6 @@
 //! Packs the offsets of many vbuckets into few bits.
 //!
-//! An offset consists of its *stretch* (the top 24 bits, see [`broky_ring::lineage`]) and a low part of 40 bits. A
+//! An offset consists of its *stretch* (the top 24 bits, see `broky_ring::lineage`) and a low part of 40 bits. A
 //! cluster has few different stretches. So the packed form has four columns: the steps between vbuckets, the different
 //! stretches, the index of each offset's stretch, and the low parts.
 //!
@@ -8,8 +8,10 @@
 //! The order of the code is the one that needs the fewest bits. So a low part takes at most 41 bits on average, and a
 //! column of equal values takes none.
 
-use broky_ring::lineage::STRETCH_BITS;
+use crate::v1::{Cursor, PackedCursors};
 
+/// The bits of a low part. Stored tokens and event ids depend on this number.
+const STRETCH_BITS: u32 = 40;
 /// The most vbuckets of a cluster.
 const VALUES_MAX: u64 = 1 << 15;
 /// The order that marks a column of equal values.
@@ -18,8 +20,41 @@ const ORDER_BITS: u32 = 6;
 /// No value of a column has more bits.
 const VALUE_BITS_MAX: u32 = STRETCH_BITS;
 
+impl PackedCursors {
+    /// Packs cursors. `None` unless their vbuckets ascend, and lie below 32,768.
+    #[must_use]
+    pub fn new(cursors: &[Cursor]) -> Option<Self> {
+        let is_ascending = cursors.is_sorted_by(|one, next| one.vbucket < next.vbucket);
+        if !is_ascending || cursors.last().is_some_and(|last| u64::from(last.vbucket) >= VALUES_MAX) {
+            return None;
+        }
+        let field = |value: fn(&Cursor) -> u64| {
+            let pairs: Vec<_> = cursors.iter().map(|cursor| (cursor.vbucket, value(cursor))).collect();
+            pack(&pairs).into()
+        };
+        Some(Self { offsets: field(|it| it.offset), lineages: field(|it| it.lineage), epochs: field(|it| it.epoch) })
+    }
+
+    /// The CRC-32 of the offsets.
+    #[must_use]
+    pub fn crc32(&self) -> u32 {
+        crc32fast::hash(&self.offsets)
+    }
+
+    /// The cursors, ascending. `None` when the fields are no result of [`PackedCursors::new`].
+    #[must_use]
+    pub fn unpack(&self) -> Option<Vec<Cursor>> {
+        let offsets = unpack(&self.offsets)?;
+        let lineages = unpack(&self.lineages).filter(|it| it.len() == offsets.len())?;
+        let epochs = unpack(&self.epochs).filter(|it| it.len() == offsets.len())?;
+        let cursor = |(((vbucket, offset), (_, lineage)), (_, epoch))| Cursor { vbucket, lineage, epoch, offset };
+        Some(offsets.into_iter().zip(lineages).zip(epochs).map(cursor).collect())
+    }
+}
+
 /// Packs pairs of a vbucket and an offset. The vbuckets must ascend, and lie below 32,768.
-pub(super) fn pack(offsets: &[(u32, u64)]) -> Vec<u8> {
+#[must_use]
+pub fn pack(offsets: &[(u32, u64)]) -> Vec<u8> {
     let mut stretches: Vec<_> = offsets.iter().map(|(_, offset)| offset >> STRETCH_BITS).collect();
     stretches.sort_unstable();
     stretches.dedup();
@@ -35,7 +70,8 @@ pub(super) fn pack(offsets: &[(u32, u64)]) -> Vec<u8> {
 }
 
 /// Reverses [`pack`]. `None` when the bytes are no result of it.
-pub(super) fn unpack(bytes: &[u8]) -> Option<Vec<(u32, u64)>> {
+#[must_use]
+pub fn unpack(bytes: &[u8]) -> Option<Vec<(u32, u64)>> {
     let mut bits = Reader { bytes, pending: 0, count: 0 };
     let (steps, stretches, indices, lows) = (bits.column()?, bits.column()?, bits.column()?, bits.column()?);
     if steps.len() != indices.len() || steps.len() != lows.len() {
@@ -73,13 +109,13 @@ impl Writer {
         let min = values.iter().copied().min().unwrap_or_default();
         self.code(values.len() as u64, 0);
         self.code(min, 0);
+        let longest = bit_len(values.iter().copied().max().unwrap_or_default() - min);
+        if longest == 0 {
+            return self.put(ALL_EQUAL, ORDER_BITS);
+        }
         let mut lengths = [0_u64; VALUE_BITS_MAX as usize + 1];
         for value in values {
             lengths.get_mut(bit_len(value - min) as usize).into_iter().for_each(|count| *count += 1);
-        }
-        let longest = values.iter().map(|value| bit_len(value - min)).max().unwrap_or_default();
-        if longest == 0 {
-            return self.put(ALL_EQUAL, ORDER_BITS);
         }
         let bits = |len: u32, order: u32| u64::from(if len <= order { order + 1 } else { 2 * len - order });
         let total = |order: &u32| (0..).zip(lengths).map(|(len, count)| count * bits(len, *order)).sum::<u64>();
@@ -164,6 +200,13 @@ mod tests {
         fn offsets_round_trip(offsets in btree_map(0..1_u32 << 15, (any::<u64>(), 0..64_u32), 0..40)) {
             let offsets: Vec<_> = offsets.into_iter().map(|(vbucket, (bits, shift))| (vbucket, bits >> shift)).collect();
             prop_assert_eq!(unpack(&pack(&offsets)), Some(offsets));
+        }
+
+        #[test]
+        fn cursors_round_trip(fields in btree_map(0..1_u32 << 15, any::<[u64; 3]>(), 0..40)) {
+            let cursor = |(vbucket, [lineage, epoch, offset]): (u32, [u64; 3])| Cursor { vbucket, lineage, epoch, offset };
+            let cursors: Vec<_> = fields.into_iter().map(cursor).collect();
+            prop_assert_eq!(PackedCursors::new(&cursors).unwrap().unpack(), Some(cursors));
         }
 
         #[test]
