@@ -145,6 +145,9 @@ TABLE = [
           f"scripts/check starved --binary {BROKY}", needs=("build-release",), tools=("linux",)),
     Stage("queues", GATE, STRAINS, "groups as work queues, on five nodes", f"scripts/check queues --binary {BROKY}",
           needs=("build-release",), tools=("linux",)),
+    Stage("subscribers", GATE, STRAINS, "5,000 subscribers on five nodes, one of which is killed; resumes between two versions",
+          f"scripts/check subscribers --binary {BROKY} --gateway target/debug/gateway --untimed --nodes 5 --subscribers 5000"
+          f" --others 20000 --old {OLD} wide narrow mixed", needs=("build-release", "clippy", "build-old"), tools=("linux",)),
     Stage("jobs", GATE, STRAINS, "scheduled jobs, dead letters, workers in Node and Go, planned stops and backups",
           f"scripts/check jobs --binary {BROKY}; scripts/check stops --binary {BROKY}",
           needs=("build-release", "build-go"), tools=("linux", "languages")),
@@ -265,7 +268,8 @@ TABLE = [
           f"scripts/check planted-bugs --binary {SIM}", needs=("build-sim",)),
 
     Stage("build-harness", (), COMPUTES, "the optimized simulator and chaos harness",
-          "cargo build --release --locked --package broky-sim --package cluster-tests --bin sim --bin chaos",
+          "cargo build --release --locked --package broky-sim --package cluster-tests --package broky-gateway"
+          " --bin sim --bin chaos --bin gateway",
           tools=("linux",), locks="release"),
     Stage("build-dist", (), COMPUTES, "the static program with link-time optimization", "scripts/build-static",
           tools=("linux",), minutes_max=HOURS),
@@ -371,6 +375,10 @@ TABLE = [
           tools=("linux", "root", "nats", "valkey", "bench", "bench-peers", "valgrind")),
     Stage("crowd", LONG, MEASURES, "10,000 idle groups: their memory, their failover, and their cost for other pushes",
           f"scripts/check crowd --binary {BROKY}", needs=("build-release",), tools=("linux",)),
+    Stage("subscribers-long", LONG, MEASURES, "90,000 subscribers on nine nodes; a flood, a join, a stop and a full node; their benchmark", f"""
+          scripts/check subscribers --binary {BROKY}
+          scripts/bench/subscribers --binary {BROKY} --nodes 5 --subscribers 1000 --idle-seconds 1""",
+          needs=("build-release", "build-harness"), tools=("linux", "nats", "network-lab")),
     Stage("networks", LONG, MEASURES, "lost zones, and slow, distant, saturated and cut links, with real TCP",
           f"scripts/check networks --binary {BROKY}; scripts/check links --binary {BROKY} --wheel {FAST_WHEEL}/*.whl",
           needs=("build-release", "build-0.2.0", "build-fast-wheel"), tools=("linux", "root", "network-lab")),
