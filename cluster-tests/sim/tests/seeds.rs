@@ -423,3 +423,8 @@ fn service_returns_after_tails_late_copies_and_second_accidents() {
         "5/memory/silent,silent,silent/better-late",
     ]);
 }
+
+#[test]
+fn follower_catches_up_past_a_spared_hole_before_evicted_blocks() {
+    assert_eq!(sim::run(&Options::of(960_007_846), How::default()).failure, None);
+}

@@ -181,7 +181,7 @@ impl Leader<'_> {
         self.begin(id, &restarts, out);
         let feed = self.feed;
         let first = behind.iter().filter_map(|(vbucket, next)| feed.search_from(*vbucket, *next)).min();
-        let at = first.unwrap_or_else(|| feed.tail());
+        let at = first.map_or_else(|| feed.tail(), |first| feed.at_or_after(first));
         let session = self.leading.session_mut(id);
         for (vbucket, _) in behind {
             if let Stage::Behind { begun, next, .. } = session.stage(vbucket) {
@@ -229,7 +229,8 @@ impl Leader<'_> {
         let mut holes = Vec::new();
         let mut ends = Vec::new();
         while let Some((vbucket, hole)) = self.feed.hole(pass.at) {
-            pass.at.0 += 1;
+            // A pass that rests on an evicted block begins again.
+            pass.at = self.feed.at_or_after(pass.at.next());
             let Stage::Behind { begun, next, turn: turn @ Turn::InPass } = session.stage(vbucket) else { continue };
             let replica = held(&self.logs.replicas, vbucket);
             if next == hole.start && replica.log().holes().contains(&hole) {
