@@ -102,7 +102,8 @@ impl World {
             return Ok(());
         }
         // At the limit, a shard cannot wait for another one, and makes room from its own messages.
-        let largest = now.logs.values().map(|(_, bytes)| *bytes).max().unwrap_or(0);
+        // One event can evict first, and then commit a large part of a history.
+        let largest = now.largest_bytes().min(before.largest_bytes());
         for (vbucket, (offsets, bytes)) in before.logs.iter().filter(|(vbucket, _)| **vbucket != FLOODED) {
             // A log that begins at or after its former end may be a new copy.
             let has_lost = |(left, _): &&(Range<Offset>, usize)| offsets.start < left.start && left.start < offsets.end;
@@ -128,6 +129,10 @@ impl Seen {
             Some((vbucket, (log.start()..log.high_watermark(), holding.bytes())))
         });
         Self { evicted_messages: shard.stats().evicted_messages, cluster_ns, logs: logs.collect() }
+    }
+
+    fn largest_bytes(&self) -> usize {
+        self.logs.values().map(|(_, bytes)| *bytes).max().unwrap_or(0)
     }
 }
 

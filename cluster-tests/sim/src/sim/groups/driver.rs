@@ -133,7 +133,8 @@ impl World {
     /// A real coordinator that always has a timeout due takes a whole core.
     fn check_spin(&mut self, at: WorkerId) {
         let now = self.clock(at);
-        let jobs_max = self.checks.coverage.acked;
+        // Each group has its own job for a message, and one coordinator can load all groups.
+        let jobs_max = self.checks.coverage.acked * self.options.groups.max(1);
         let driver = &mut self.worker_mut(at).groups;
         let is_hurried = driver.coordinator.next_timeout().is_some_and(|next| next.since(now) < TURN_MIN);
         driver.hurried_turns = if is_hurried { driver.hurried_turns + 1 } else { 0 };
