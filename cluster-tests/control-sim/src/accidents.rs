@@ -374,11 +374,12 @@ fn disturb_founding(world: &mut World, seats: &[usize]) -> Outcome {
 /// their directories after the copying, and the nodes `lost` at the restart.
 ///
 /// Raft assumes that a majority keeps its logs. So the other nodes stay healthy meanwhile, or lose their logs altogether.
+/// A lone node is its own majority, and keeps its directory.
 pub(crate) fn restore_old_folder(world: &mut World, at: usize, meanwhile: &[usize], lost: &[usize]) -> Outcome {
     let settle = |world: &mut World| world.until(Duration::from_secs(15), World::is_whole);
     let folder = world.seats[at].config.data_dir.clone().unwrap();
     let copy = folder.with_extension("copy");
-    if !settle(world)? {
+    if !settle(world)? || world.production().len() == 1 {
         return Ok(());
     }
     copy_folder(&folder, &copy);
