@@ -88,10 +88,14 @@ def measure_broky(options: Namespace, kind: str, nodes: int, users: int) -> None
 
             cluster.wait_for(f"{count} subscriptions are open", is_reached, 300)
 
+        def deliver() -> None:
+            gateway.deliver()
+            time.sleep(1)  # a part of the measurement: a heartbeat and a report of progress follow each subscriber's message
+
         def kill() -> None:
             cluster.nodes[-1].kill()
             wait_for_subscriptions(users)
-            gateway.deliver()
+            deliver()
 
         def restart() -> None:
             cluster.start(300)
@@ -99,7 +103,7 @@ def measure_broky(options: Namespace, kind: str, nodes: int, users: int) -> None
                 cluster.wait_until_may_stop(node, 300)
                 meter.read_cpu()
                 cluster.replace(node)
-            gateway.deliver()
+            deliver()
 
         def close() -> None:
             gateway.close()
@@ -109,7 +113,7 @@ def measure_broky(options: Namespace, kind: str, nodes: int, users: int) -> None
         meter.measure("empty", lambda: time.sleep(options.idle_seconds / 10))
         meter.measure("open", lambda: gateway.open(users, kind))
         meter.measure("idle", lambda: time.sleep(options.idle_seconds))
-        meter.measure("delivered", gateway.deliver)
+        meter.measure("delivered", deliver)
         meter.measure("unrelated", lambda: gateway.push_others(options.others))
         meter.measure("death", kill)
         meter.measure("restart", restart)

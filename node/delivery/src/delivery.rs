@@ -144,7 +144,7 @@ impl Delivery {
     }
 
     /// Continues long work for one step: releases the interests of closed relays, begins waiting subscriptions, and
-    /// wakes readers that need no history.
+    /// wakes readers that have got their history from a joint request.
     pub fn step(&mut self, wake: &mut Vec<SubscriptionId>) {
         self.relays.release_closed(&mut self.interests, &mut Work::default());
         self.review_waiting(&mut Work::default(), wake);
@@ -426,11 +426,11 @@ impl Delivery {
         }
     }
 
-    /// Records that a reader has missed nothing in these vbuckets, for which it has no stream of history. Hundreds of readers learn
-    /// that at once, so [`Delivery::step`] wakes them.
-    pub fn skip_fill(&mut self, id: SubscriptionId, vbuckets: &[VBucketId]) {
+    /// Gives a reader its whole history in these vbuckets, for which it has no stream. `missed` is an encoded `Delivery` with
+    /// messages, or empty. Hundreds of readers get theirs at once, so [`Delivery::step`] wakes them.
+    pub fn complete_fill(&mut self, id: SubscriptionId, vbuckets: &[VBucketId], missed: Bytes) {
         let filling = self.readers.get_mut(id).and_then(|subscription| subscription.filling.as_mut());
-        if filling.is_some_and(|filling| filling.skip(vbuckets)) {
+        if filling.is_some_and(|filling| filling.complete(vbuckets, missed)) {
             self.readers.to_wake.push_back(id);
         }
     }

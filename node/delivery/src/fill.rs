@@ -173,7 +173,10 @@ impl Filling {
     }
 
     /// Completes the history of vbuckets that have no stream. Returns whether the reader has work now.
-    pub(crate) fn skip(&mut self, vbuckets: &[VBucketId]) -> bool {
+    pub(crate) fn complete(&mut self, vbuckets: &[VBucketId], missed: Bytes) -> bool {
+        if !missed.is_empty() {
+            self.queue.push_back(Queued::Delivery(missed));
+        }
         if self.is_unconfirmed || !self.queue.is_empty() {
             self.queue.push_back(Queued::End(vbuckets.to_vec(), true));
             return true;

@@ -143,7 +143,9 @@ impl Readers {
             let is_due = moved >= interval_bytes || heartbeats.since_cursors >= CURSORS_EVERY_HEARTBEATS;
             heartbeats.is_due |= moved > 0 && is_due && !subscription.is_source;
             // No block wakes a reader that is overtaken, or whose end offsets only unwanted messages reach.
-            if heartbeats.is_due || !subscription.is_live() || subscription.resuming.is_some() {
+            // A reader that waits for its beginning or for its history has nothing to do, and a failover makes thousands of them.
+            let is_waiting = subscription.opening.is_some() || subscription.filling.is_some();
+            if !is_waiting && (heartbeats.is_due || !subscription.is_live() || subscription.resuming.is_some()) {
                 wake.push(id_of(index, *generation));
             }
         }

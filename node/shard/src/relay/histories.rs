@@ -199,13 +199,13 @@ impl Fetcher<'_> {
     /// Ends a joint request. `is_whole` says whether its answer is complete.
     fn end_joint(&mut self, name: HistoryId, is_whole: bool, out: &mut Outbox) {
         let Some((member, joint)) = self.histories.joint.remove(&name) else { return };
-        let has_progress = is_whole || joint.readers.iter().any(|reader| reader.is_concerned);
-        for Party { id, ranges, is_concerned, .. } in joint.readers {
+        let has_progress = is_whole || joint.readers.iter().any(|reader| reader.asks_alone);
+        for Party { id, ranges, asks_alone, missed, .. } in joint.readers {
             // One reader's range can make the leader refuse each joint request. So after a failure, the readers ask alone.
-            if is_concerned || !has_progress && leads(self.cluster, member, &ranges) {
+            if asks_alone || !has_progress && leads(self.cluster, member, &ranges) {
                 self.ask_alone(id, member, false, &ranges, out);
             } else if is_whole {
-                self.delivery.skip_fill(id, &vbuckets_of(&ranges));
+                self.delivery.complete_fill(id, &vbuckets_of(&ranges), missed.encode_to_vec().into());
             } else {
                 self.delivery.handle_fill_end(id, vbuckets_of(&ranges), false, &mut out.woken_parts);
             }

@@ -64,17 +64,18 @@ fn serve_histories(pair: &mut Pair) -> usize {
 }
 
 #[test]
-fn resumes_share_their_requests_and_only_a_reader_with_a_missed_message_asks_alone() {
+fn resumes_share_their_requests_and_only_a_reader_that_has_missed_much_asks_alone() {
     for (users, expected) in [(10, 4), (100, 4), (1_000, 7)] {
         let mut pair = Pair::new(MEMORY_BYTES);
-        pair.push(vec![message("user.7", 1), message("other", 1)]);
+        pair.push(vec![message("user.7", 5_000), message("other", 1)]);
+        pair.push((0..users).map(|user| message(&format!("user.{user}"), 1)).collect());
         let ids: Vec<_> = (0..users).map(|user| resume(&mut pair, user)).collect();
         assert_eq!(serve_histories(&mut pair), expected);
         pair.push((0..users).map(|user| message(&format!("user.{user}"), 1)).collect());
         pair.carry();
         for (user, id) in ids.into_iter().enumerate() {
             let all = received(&mut pair, id);
-            assert_eq!((all.messages.len(), all.gaps.len()), (if user == 7 { 2 } else { 1 }, 0), "user {user}");
+            assert_eq!((all.messages.len(), all.gaps.len()), (if user == 7 { 3 } else { 2 }, 0), "user {user}");
         }
     }
 }

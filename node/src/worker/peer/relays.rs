@@ -2,7 +2,7 @@
 //! worker reads these messages from their leaders. Other nodes read from this worker in the same way.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
-use super::links::Links;
+use super::links::{BACKOFF_MIN, Links};
 use super::{FrameQueue, Method, Outbound};
 use crate::threads::{Cell, spawn};
 use crate::worker::slice::TimeSlice;
@@ -35,9 +35,14 @@ const HISTORIES_MAX: usize = 128;
 /// extra stream fetches only the first delivery, which the node needs before it can confirm the subscription. So a new
 /// subscriber gets its confirmation even while slow subscribers occupy all regular streams.
 const BEGINNINGS_MAX: usize = 32;
+/// A worker opens so many history streams to one node at a time. Each is a new connection, and a crowd of them would fill that
+/// node's peer port and stall its control plane.
+const DIALS_MAX: usize = 8;
 /// When a subscriber reads nothing for this long, the worker closes the stream that fetches its older messages from
 /// another node. The fetch resumes when the subscriber reads again.
 const STALLED: Duration = Duration::from_secs(5);
+/// While the other node is silent, a fetch checks this often whether its subscription still needs it.
+const CHECK_PERIOD: Duration = Duration::from_millis(250);
 
 /// The relay state of a worker: its links to the leaders that it reads from, and the nodes that read from it.
 pub(crate) struct Relays {
@@ -47,7 +52,7 @@ pub(crate) struct Relays {
     next_id: Cell<u64>,
     /// The wakers of the streams on which other nodes wait for the next delivery from this worker.
     wakers: AtomicRefCell<BTreeMap<RelayId, Waker>>,
-    /// Wakes the tasks that fetch older messages from other nodes, when a subscriber has read a delivery or has closed.
+    /// Wakes the paused fetches of older messages, when a subscriber has read a delivery or has closed.
     room: Notify,
     /// Limits the streams that fetch older messages from other nodes to [`HISTORIES_MAX`]. Each stream holds one
     /// permit.
@@ -55,6 +60,8 @@ pub(crate) struct Relays {
     /// Reserve permits for when `histories` has none left. A stream with such a permit fetches only the first delivery,
     /// which the node needs to confirm a new subscription.
     beginnings: Semaphore,
+    /// For each node to which history streams are opening: the permits of [`DIALS_MAX`].
+    dials: AtomicRefCell<BTreeMap<Member, Weak<Semaphore>>>,
 }
 
 impl Default for Relays {
@@ -67,7 +74,19 @@ impl Default for Relays {
             room: Notify::new(),
             histories: Semaphore::new(HISTORIES_MAX),
             beginnings: Semaphore::new(BEGINNINGS_MAX),
+            dials: AtomicRefCell::default(),
         }
+    }
+}
+
+impl Relays {
+    fn dials_to(&self, member: Member) -> Arc<Semaphore> {
+        let mut dials = self.dials.borrow_mut();
+        dials.retain(|_, permits| permits.strong_count() > 0);
+        let known = dials.get(&member).and_then(Weak::upgrade);
+        let permits = known.unwrap_or_else(|| Arc::new(Semaphore::new(DIALS_MAX)));
+        dials.insert(member, Arc::downgrade(&permits));
+        permits
     }
 }
 
@@ -148,11 +167,8 @@ impl Worker {
         // A joint request must not wait for slow subscribers. `acquire_many` cannot fail, because the semaphores never close.
         let permits = u32::from(!self.shard.read().is_history_joint(name));
         let permit = if is_beginning { beginnings } else { histories }.acquire_many(permits).await;
-        let (Ok(_permit), Some(_)) = (permit, self.shard.read().history_backlog(name)) else { return false };
-        let queue = FrameQueue::default();
-        queue.push(request.into());
-        queue.close();
-        let Some(Ok(mut stream)) = self.peers.open(member, Method::History, &queue).await else { return false };
+        let Ok(_permit) = permit else { return false };
+        let Some(mut stream) = self.open_history_stream(name, member, request).await else { return false };
         let mut stalled_at = Instant::now() + STALLED;
         loop {
             let room = self.relays.room.notified();
@@ -165,13 +181,9 @@ impl Worker {
                 continue;
             }
             stalled_at = Instant::now() + STALLED;
-            let message = tokio::select! {
-                biased;
-                message = stream.next() => message,
-                // A subscriber has read a delivery or has closed its subscription. Check again whether this fetch
-                // should continue.
-                () = room => continue,
-            };
+            // Waiting for `room` here would wake all fetches at each poll of any subscriber.
+            drop(room);
+            let Ok(message) = tokio::time::timeout(CHECK_PERIOD, stream.next()).await else { continue };
             match message {
                 // An empty message is the end mark, which follows the last delivery.
                 Some(Ok(message)) if message.is_empty() => return true,
@@ -182,6 +194,25 @@ impl Worker {
                 return false;
             }
         }
+    }
+
+    /// Sends a request for history. `None` when that has failed, or when no subscription needs the answer any more.
+    async fn open_history_stream(&self, name: HistoryId, member: Member, request: Bytes) -> Option<Outbound> {
+        let dials = self.relays.dials_to(member);
+        let permit = dials.acquire().await.ok()?;
+        self.shard.read().history_backlog(name)?;
+        let queue = FrameQueue::default();
+        queue.push(request.into());
+        queue.close();
+        // The requests that have waited for a dead node must not time out one after the other.
+        if self.peers.map().alive(member.node) != Some(member) {
+            drop(permit);
+        } else if let Some(Ok(stream)) = self.peers.open(member, Method::History, &queue).await {
+            return Some(stream);
+        }
+        // The shard repeats a failed request at once.
+        tokio::time::sleep(BACKOFF_MIN).await;
+        None
     }
 
     /// Registers another node as a reader of the vbuckets that this worker's shard leads.
