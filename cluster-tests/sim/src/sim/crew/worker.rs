@@ -58,6 +58,10 @@ impl Worker {
     pub(super) fn free_handlers(&self) -> u32 {
         if self.is_stopping { 0 } else { self.handlers.saturating_sub(u32::try_from(self.runs.len()).unwrap()) }
     }
+
+    fn is_stuck(&self) -> bool {
+        self.free_handlers() == 0 && self.runs.iter().all(|run| run.end == Timestamp(u64::MAX))
+    }
 }
 
 impl World {
@@ -72,6 +76,9 @@ impl World {
         }
         self.extend_runs(at);
         self.send_crew_requests(at);
+        let this = &mut self.crew.workers[at];
+        // An operator restarts an older worker whose handlers all hang for ever. It may be the only worker.
+        this.is_stopping |= self.nemesis.is_calm && this.link.protocol == Protocol::Stream && this.is_stuck();
         if self.nemesis.is_calm || !self.crew.has_accidents {
             return;
         }
