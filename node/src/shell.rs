@@ -27,7 +27,7 @@ use crate::client_memory::ClientMemory;
 use crate::config::{NodeConfig, StartError};
 use crate::gateway::{ClientPort, StandardServices, serve_lobby};
 use crate::limits::{CORES, MemoryLimit};
-use crate::process_memory::Guard;
+use crate::process_memory::{Guard, note_transfer};
 use crate::saved::{Saved, keep_reporting, keep_room};
 use crate::task::{AbortOnDrop, spawn};
 use crate::threads::Running;
@@ -268,7 +268,7 @@ impl Shell {
             tracing::warn!(shards, advised, "this node has cores for more shards than the cluster was founded with");
         }
         let kept_bytes_max = MemoryLimit::current().map_or(usize::MAX, |limit| limit.most_for_kept());
-        let memory = budget(&self.config, shards)?.with_kept_cap(kept_bytes_max);
+        let memory = budget(&self.config, shards)?.with_kept_cap(kept_bytes_max).with_copy_report(note_transfer);
         if let Some(release) = self.config.release_memory {
             Guard::install(
                 release,

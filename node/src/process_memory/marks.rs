@@ -1,7 +1,7 @@
 //! Decides what a measurement of the process' memory means.
 //!
 //! The marks lie within a *margin* below the limit. Three quarters of it stay free for the program's code, and for the work that is
-//! under way when clients begin to wait. One step of eviction alone can copy 32 MiB before it frees any.
+//! under way when clients begin to wait.
 
 use super::Pressure;
 

@@ -9,8 +9,8 @@
 //!
 //! One request can take more than the margin of those steps when it is decoded. So it first needs a [`Reservation`].
 //!
-//! Traffic triggers the measurements. So a busy thread cannot outrun them, and an idle node sleeps. But one acknowledgement can
-//! make a shard store and copy many waiting requests. So the control thread also measures, during a burst near the limit.
+//! Traffic and the copies of an eviction trigger the measurements. So a busy thread cannot outrun them, and an idle node sleeps.
+//! But one step can also forward many waiting requests. So the control thread measures too, during a burst near the limit.
 //!
 //! The state is global, because its subject is the process. A node that shares its process with others installs no [`Guard`].
 
@@ -138,7 +138,7 @@ impl Drop for Reservation {
     }
 }
 
-/// Counts a read or a write of a node thread, and measures the process when that is due.
+/// Counts a read, a write or a copy of a node thread, and measures the process when that is due.
 #[inline]
 pub(crate) fn note_transfer(bytes: usize) {
     let sum = UNREPORTED_BYTES.get() + bytes + TRANSFER_BYTES;

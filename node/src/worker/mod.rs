@@ -185,7 +185,7 @@ impl Worker {
         let mut lowered = guard.watch();
         while lowered.changed().await.is_ok() {
             while self.act(Shard::give_room) {
-                // A step copies the messages that it spares, and the allocator keeps their former arenas.
+                // The allocator keeps the arenas that a step has freed.
                 guard.check();
                 give_way().await;
             }

@@ -29,6 +29,8 @@ pub struct Budget {
     limit_bytes: usize,
     evictable_cap_bytes: usize,
     kept_cap_bytes: usize,
+    /// See [`Budget::with_copy_report`].
+    report_copy: fn(usize),
     /// The part of the limit that the rest of the process leaves to the shards.
     ceiling_bytes: Arc<AtomicUsize>,
     /// The sum of the users' shares.
@@ -148,6 +150,7 @@ impl Budget {
         }
         let accounts = (0..shards).map(|_| Account::default()).collect();
         Ok(Self {
+            report_copy: |_| (),
             limit_bytes,
             evictable_cap_bytes: usize::MAX,
             kept_cap_bytes: usize::MAX,
@@ -241,6 +244,17 @@ impl Budget {
     #[must_use]
     pub fn with_kept_cap(self, kept_cap_bytes: usize) -> Self {
         Self { kept_cap_bytes, ..self }
+    }
+
+    /// Makes the shards call `report_copy` with the size of each block from which an eviction has copied messages. The allocator
+    /// may keep the memory of the original, and one step of a shard can copy more than the process has left.
+    #[must_use]
+    pub fn with_copy_report(self, report_copy: fn(usize)) -> Self {
+        Self { report_copy, ..self }
+    }
+
+    pub(crate) fn report_copy(&self, bytes: usize) {
+        (self.report_copy)(bytes);
     }
 
     /// The memory that the retained values of clients may use: a quarter of the common memory, in bytes.

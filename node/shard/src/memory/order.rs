@@ -260,6 +260,9 @@ impl Evictor<'_> {
 
     fn note_thinned(&mut self, Thinned { kind, block, evicted_messages }: &Thinned) {
         self.order.changed_bytes += block.framed.len() + block.overhead_bytes();
+        if *evicted_messages < block.messages {
+            self.config.memory.report_copy(block.framed.len());
+        }
         if *kind == Kind::Relayed {
             return;
         }

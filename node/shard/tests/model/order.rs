@@ -5,7 +5,7 @@ use broky_proto::v1;
 use broky_shard::{Outbox, ValueLimit};
 
 use crate::pair::{message, store};
-use crate::world::World;
+use crate::world::{COPIED_BYTES, World};
 
 const PAYLOAD_BYTES: usize = 16_000;
 const VBUCKETS: u16 = 16;
@@ -90,6 +90,17 @@ fn expired_messages_go_before_the_largest_history() {
         let live = node.kept(1);
         node.push(&[0, 2, 3, 4], 200, 1);
         assert_eq!(node.kept(1), live);
+    }
+}
+
+#[test]
+fn eviction_reports_all_that_it_copies_to_the_guard_of_the_process() {
+    for mut node in Node::all() {
+        node.push(&[0, 1, 2], 20, 0);
+        assert_eq!(COPIED_BYTES.get(), 0);
+        node.push(&[0, 4], 200, 0);
+        let spared_bytes: usize = node.0.shards.iter().map(|shard| shard.delivery().feed().spared_bytes()).sum();
+        assert!(spared_bytes > 0 && COPIED_BYTES.take() >= spared_bytes / 10 * 9, "{spared_bytes} bytes are spared");
     }
 }
 

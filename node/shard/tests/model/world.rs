@@ -18,6 +18,11 @@ use crate::reader::{Bounds, Reader, State};
 pub(crate) const CLUSTER: ClusterId = ClusterId([5; 16]);
 /// The memory of the node, for each of its shards.
 pub(crate) const MEMORY_BYTES: usize = Budget::SHARD_BYTES_MIN;
+
+thread_local! {
+    /// The sum of the copies that the shards of this test have reported.
+    pub(crate) static COPIED_BYTES: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
 /// Size of the largest valid message. The scan of a push rejects larger ones.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 400 << 10;
 /// Minimum history that the node has to keep for slow readers, in bytes per shard. It is less than the budget, because arenas are
@@ -71,6 +76,7 @@ impl World {
         let me = cluster.register("alone");
         cluster.place(EPOCH, vbuckets.iter(), &[me.node]);
         let memory = Budget::new(shard_bytes * usize::from(shards), shards).unwrap();
+        let memory = memory.with_copy_report(|bytes| COPIED_BYTES.set(COPIED_BYTES.get() + bytes));
         let shard = |shard| {
             let (shard, cluster) = (ShardId(shard), CLUSTER);
             let memory = memory.clone();
