@@ -192,7 +192,10 @@ impl World {
         // The operator has given up the copies by starting the namesake, but not the writes that were confirmed since.
         let members = self.ledger.members.values();
         let successors = members.filter(|(other, started, _)| is_namesake(*other) && *started > process.started);
-        let since = successors.map(|(.., registered)| *registered).max().unwrap_or(self.now());
+        // The ledger may lack the process that has just replaced this one, and have only an earlier one of its seat.
+        let cluster = process.map().cluster().0;
+        let is_recorded = matches!(end, End::Replaced { by, .. } if self.ledger.members.contains_key(&(cluster, *by)));
+        let since = successors.map(|(.., registered)| *registered).max().filter(|_| is_recorded).unwrap_or(self.now());
         let writes = process.copies.logs.values().flat_map(|log| &log.writes);
         let later: Vec<Write> = writes.filter(|write| self.ledger.times[write.0] > since + LAG_MAX).copied().collect();
         self.kill(at);
