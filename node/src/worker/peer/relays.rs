@@ -83,7 +83,7 @@ impl Relays {
     fn dials_to(&self, member: Member) -> Arc<Semaphore> {
         let mut dials = self.dials.borrow_mut();
         dials.retain(|_, permits| permits.strong_count() > 0);
-        let known = dials.get(&member).and_then(Weak::upgrade);
+        let known = dials.get(&member).and_then(Weak::upgrade).filter(|permits| !permits.is_closed());
         let permits = known.unwrap_or_else(|| Arc::new(Semaphore::new(DIALS_MAX)));
         dials.insert(member, Arc::downgrade(&permits));
         permits
@@ -199,16 +199,16 @@ impl Worker {
     /// Sends a request for history. `None` when that has failed, or when no subscription needs the answer any more.
     async fn open_history_stream(&self, name: HistoryId, member: Member, request: Bytes) -> Option<Outbound> {
         let dials = self.relays.dials_to(member);
-        let permit = dials.acquire().await.ok()?;
-        self.shard.read().history_backlog(name)?;
-        let queue = FrameQueue::default();
-        queue.push(request.into());
-        queue.close();
-        // The requests that have waited for a dead node must not time out one after the other.
-        if self.peers.map().alive(member.node) != Some(member) {
-            drop(permit);
-        } else if let Some(Ok(stream)) = self.peers.open(member, Method::History, &queue).await {
-            return Some(stream);
+        if let Ok(_permit) = dials.acquire().await {
+            self.shard.read().history_backlog(name)?;
+            let queue = FrameQueue::default();
+            queue.push(request.into());
+            queue.close();
+            if let Some(Ok(stream)) = self.peers.open(member, Method::History, &queue).await {
+                return Some(stream);
+            }
+            // The waiting requests fail too. Otherwise they would time out one after the other, and delay those for other nodes.
+            dials.close();
         }
         // The shard repeats a failed request at once.
         tokio::time::sleep(BACKOFF_MIN).await;
@@ -250,5 +250,24 @@ impl Worker {
         let id = self.act(|shard, out| shard.open_history(&history, out))?;
         self.readers.open(id, None, "");
         Ok(id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use broky_proto::id::{Incarnation, NodeId};
+
+    use super::*;
+
+    #[test]
+    fn dials_are_limited_for_each_node_and_begin_anew_after_a_failure() {
+        let relays = Relays::default();
+        let [one, other] = [1, 2].map(|node| Member { node: NodeId(node), incarnation: Incarnation(1) });
+        let open = |member| relays.dials_to(member).try_acquire_owned().ok();
+        let dials: Vec<_> = (0..100).filter_map(|_| open(one)).collect();
+        assert_eq!(dials.len(), DIALS_MAX);
+        assert!(open(other).is_some());
+        relays.dials_to(one).close();
+        assert!(open(one).is_some());
     }
 }
