@@ -137,7 +137,12 @@ def check_values(binary: str) -> str:
             client.messages.appendleft(client.receive(acks=False))
         stalled[0].subscribe("other")
         for client in [connect(node).subscribe("value/#", GAPS), *stalled[::175]]:
-            equal(sorted(client.payloads(len(values))), sorted(values), "the values")
+            payloads = []
+            for _ in values:
+                message = client.receive()
+                assert message.topic != GAPS, f"a notice instead of a value: {message.payload!r}"
+                payloads.append(message.payload)
+            equal(sorted(payloads), sorted(values), "the values")
             equal(client.ping(), [], "further messages")
         return f"{len(stalled)} stalled clients cost no client a value; {peak(node)}"
 

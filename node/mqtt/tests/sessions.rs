@@ -53,6 +53,30 @@ fn only_a_full_node_limits_withheld_pubrels_to_the_window() {
 }
 
 #[test]
+fn full_memory_costs_a_slow_client_no_retained_value() {
+    let takes_one = b"\x10\x11\0\x04MQTT\x05\x02\0\0\x03\x21\0\x01\0\x01a";
+    let stays_and_takes_one = b"\x10\x16\0\x04MQTT\x05\x00\0\0\x08\x11\0\0\0\x64\x21\0\x01\0\x01a";
+    // The stub delivers its values in the order of their keys.
+    let value = |first: u8, number: u8| {
+        [&[first, 0xf7, 0x03, 0, 2, b't', b'A' + number, 0, number, 0][..], &[number; 496]].concat()
+    };
+    for connect in [&takes_one[..], stays_and_takes_one] {
+        let mut world = World::new(b"");
+        run(&mut world, &sends(&[connect]));
+        (1..=40).for_each(|number| run(&mut world, &sends(&[&value(0x33, number)])));
+        run(&mut world, &sends(&[b"\x82\x07\0\x01\0\0\x01+\x01"]));
+        assert!(world.broker.stats().heap_bytes > 20_000);
+        world.node.used_bytes = 1 << 30;
+        run(&mut world, &[8, 1, 8, 1, 8, 1]);
+        assert!(world.broker.stats().heap_bytes < 15_000, "{:?}", world.broker.stats());
+        (1..=40).for_each(|id| run(&mut world, &sends(&[&[0x40, 2, 0, id]])));
+        let expected: Vec<u8> = (2..=40).flat_map(|number| value(0x33, number)).collect();
+        assert!(world.broker.stats().lost_messages.iter().all(|count| *count == 0), "{:?}", world.broker.stats());
+        assert!(end(world)[0].ends_with(&expected));
+    }
+}
+
+#[test]
 fn publish_beyond_the_receive_maximum_ends_the_connection() {
     let publishes: Vec<_> =
         (1..=257_u16).map(|id| [&b"\x34\x06\0\x01t"[..], &id.to_be_bytes(), &[0]].concat()).collect();

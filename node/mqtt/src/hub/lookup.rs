@@ -3,6 +3,7 @@
 //! The session fetches a page only when it has sent the last one, so no limit of a queue drops a value. But an open
 //! subscription holds memory, and streams to other nodes. So a worker has only a few places for *long* lookups, which go
 //! beyond their first page. A lookup without a place is *parked*: it closes, and later skips the values that it has had.
+//! Full memory parks a lookup too, also after its last page. So that drops no value either.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use super::Common;
 use super::session::MqttSession;
 use super::source::{RETRY_PAUSE, Scanned, open, scan};
 use crate::driver::{Context, Ticket};
-use crate::records::{Kind, Number};
+use crate::records::Number;
 use crate::report::Note;
 use crate::topic::{has_wildcard, patterns};
 
@@ -74,9 +75,9 @@ impl MqttSession {
 
     /// Returns false when no filter lacks values.
     fn open_lookup(&mut self, cx: &mut Context<'_>, hub: &Common, first_bytes: Option<usize>) -> bool {
+        self.forget_ended_lookup();
         let due = self.filters.all.iter().filter(|(_, filter)| filter.lacks_values);
         // An interrupted lookup ends before that of newer filters, or its values would repeat.
-        self.looked_up.take_if(|it| !due.clone().any(|(number, _)| it.filters.contains(number)));
         let due = due.filter(|(number, _)| self.looked_up.as_ref().is_none_or(|it| it.filters.contains(number)));
         let (filters, texts): (Vec<_>, Vec<_>) =
             due.take(FILTERS_PER_LOOKUP).map(|(number, filter)| (*number, &*filter.text)).unzip();
@@ -97,6 +98,9 @@ impl MqttSession {
     /// Returns when to call this again.
     pub(super) fn continue_lookup(&mut self, cx: &mut Context<'_>, hub: &mut Common) -> Option<Timestamp> {
         let has_sent_all = self.values.bytes == 0;
+        if has_sent_all && self.lookup.is_none() {
+            self.forget_ended_lookup();
+        }
         match self.lookup.as_mut()? {
             Lookup::Paused(until) if cx.now < *until => return Some(*until),
             Lookup::Paused(_) if has_sent_all => {
@@ -171,11 +175,7 @@ impl MqttSession {
         if !scanned.rest.has_latest {
             return self.count_frame(cx, hub, scanned.messages.iter().map(|(stored, _)| stored.len()).sum());
         }
-        self.looked_up = None;
-        for (number, filter) in self.filters.all.iter_mut().filter(|(number, _)| numbers.contains(number)) {
-            filter.lacks_values = false;
-            hub.changes.put(Kind::Filter, *number, filter);
-        }
+        self.set_lacks_values(hub, &numbers, false);
         self.close_lookup(cx, hub);
         self.ask_for_values(hub);
     }

@@ -421,9 +421,11 @@ impl Hub {
     }
 
     /// Drops the messages whose absence is no loss.
-    pub(crate) fn drop_spare(&mut self, cx: &Context<'_>) {
+    pub(crate) fn drop_spare(&mut self, cx: &mut Context<'_>) {
         for session in self.sessions.values_mut() {
-            session.return_values(&mut self.common);
+            if matches!(session.lookup, Some(lookup::Lookup::Parked)) {
+                session.return_values(cx, &mut self.common);
+            }
             session.drop_expired(cx, &mut self.common);
         }
     }

@@ -140,8 +140,12 @@ impl MqttSession {
         self.values.push(&hub.pool, entry);
     }
 
-    /// Drops the oldest message that waits, or else the copies of those in flight. Notices stay, because they have the counts.
+    /// Returns the unsent values, or drops the oldest message that waits, or else the copies of those in flight.
+    /// Notices stay, because they have the counts.
     pub(super) fn shed(&mut self, cx: &mut Context<'_>, hub: &mut Common) {
+        if self.can_return_values() && self.return_values(cx, hub) {
+            return;
+        }
         let is_spare = |hub: &Common, entry: &Entry| !hub.pool.of(entry).message.is_notice();
         if let Some(oldest) = self.live.pop(&hub.pool) {
             self.drop_entry(cx, hub, oldest, Loss::MemoryFull);

@@ -15,29 +15,57 @@ use super::{Common, copy};
 use crate::codec::Header;
 use crate::driver::{Context, MESSAGE_BYTES_MAX};
 use crate::message::Message;
-use crate::records::{Lane, Number};
+use crate::records::{Kind, Lane, Number};
 use crate::report::Loss;
 use crate::topic::{GAPS, matches};
 
 /// Lets an interrupted lookup skip the values that the session has had. They come by rising offsets.
+/// It outlasts the lookup until the session has sent them all.
 pub(super) struct Progress {
     pub(super) filters: Vec<Number>,
     next: BTreeMap<u32, u64>,
 }
 
 impl MqttSession {
-    /// Drops the unsent values of a parked lookup, which fetches them again.
-    pub(super) fn return_values(&mut self, hub: &mut Common) {
-        let Some(mut progress) = self.looked_up.take_if(|_| matches!(self.lookup, Some(Lookup::Parked))) else {
-            return;
-        };
-        for entry in self.values.extract(&hub.pool, |it| hub.pool.of(it).message.topic() != GAPS.as_bytes()) {
+    /// Whether the latest lookup could fetch its unsent values again, because all its filters remain.
+    pub(super) fn can_return_values(&self) -> bool {
+        let remains = |number: &Number| self.filters.all.iter().any(|(it, _)| it == number);
+        self.values.bytes > 0 && self.looked_up.as_ref().is_some_and(|it| it.filters.iter().all(remains))
+    }
+
+    /// Drops the unsent values of the latest lookup, and parks it, so that it fetches them again. Returns whether there were any.
+    pub(super) fn return_values(&mut self, cx: &mut Context<'_>, hub: &mut Common) -> bool {
+        let Some(mut progress) = self.looked_up.take() else { return false };
+        let unsent = self.values.extract(&hub.pool, |it| hub.pool.of(it).message.topic() != GAPS.as_bytes());
+        let has_unsent = !unsent.is_empty();
+        for entry in unsent {
             let (vbucket, offset) = hub.pool.of(&entry).message.place;
             progress.next.entry(vbucket.0.into()).and_modify(|next| *next = offset.0.min(*next));
             self.release(hub, entry, SettleKind::Ack);
+        }
+        if has_unsent {
+            self.set_lacks_values(hub, &progress.filters, true);
+            self.close_lookup(cx, hub);
+            self.lookup = Some(Lookup::Parked);
             self.wake(hub);
         }
         self.looked_up = Some(progress);
+        has_unsent
+    }
+
+    pub(super) fn set_lacks_values(&mut self, hub: &mut Common, numbers: &[Number], lacks_values: bool) {
+        for (number, filter) in &mut self.filters.all {
+            if numbers.contains(number) && filter.lacks_values != lacks_values {
+                filter.lacks_values = lacks_values;
+                hub.changes.put(Kind::Filter, *number, filter);
+            }
+        }
+    }
+
+    /// Forgets the progress of a lookup that has ended. Call this only when the session has sent all values.
+    pub(super) fn forget_ended_lookup(&mut self) {
+        let mut due = self.filters.all.iter().filter(|(_, filter)| filter.lacks_values);
+        self.looked_up.take_if(|it| !due.any(|(number, _)| it.filters.contains(number)));
     }
 
     pub(super) fn enqueue_values(
