@@ -75,11 +75,13 @@ impl ClusterState {
         self.map.alive(id).filter(|_| !is_known && node.addresses.peer != addresses.peer)
     }
 
-    /// Whether `holder` has the last living complete copy of a vbucket, and another replica can still catch up.
+    /// Whether `holder` has the last living complete copy of a vbucket, and another node can still copy it.
     #[must_use]
     pub fn has_last_copy(&self, holder: Member) -> bool {
+        let wants_copies = self.map.goal().replicas > 1;
         self.map.vbuckets().any(|(_, vbucket)| {
-            vbucket.replicas.len() > 1 && vbucket.isr.iter().filter(|it| self.map.is_alive(**it)).eq([&holder])
+            let is_last = vbucket.isr.iter().filter(|it| self.map.is_alive(**it)).eq([&holder]);
+            is_last && (wants_copies || vbucket.replicas.len() > 1)
         })
     }
 

@@ -287,8 +287,10 @@ fn copy_is_the_last_one_until_another_replica_has_caught_up() {
     assert!(cluster.state.has_last_copy(cluster.member(3)));
     cluster.converge();
     assert!(!cluster.state.has_last_copy(cluster.member(3)));
-    let single = Cluster::of(&["a"], 4, Copies::DEFAULT);
+    let mut single = Cluster::of(&["a"], 4, Copies::DEFAULT);
     assert!(!single.state.has_last_copy(single.member(1)), "no other replica could catch up");
+    single.register("b");
+    assert!(single.state.has_last_copy(single.member(1)), "the new node is no replica yet");
 }
 
 #[test]
