@@ -16,7 +16,7 @@ use crate::producer::{Lanes, Producer, ProducerOptions, PushError, PushNumbers, 
 use crate::request::{ReplyError, Request, Requests, reply};
 use crate::stream::ConfirmLimit;
 use crate::subscription::{
-    MessageView, Opener, SharedPositions, SubscribeError, SubscribeOptions, Subscription, Upstream,
+    MessageView, Opener, SharedPositions, SubscribeError, SubscribeOptions, Subscription, Turns, Upstream,
 };
 use crate::sync::lock;
 use crate::topology::{Feed, Topology, TopologyError, TopologyWatch};
@@ -41,6 +41,7 @@ pub(crate) struct Shared {
     pub(crate) pool: Arc<Pool>,
     pub(crate) backoff: Backoff,
     pub(crate) confirm_limit: ConfirmLimit,
+    pub(crate) resumes: Turns,
     is_closed: AtomicBool,
     pub(crate) upgraded: Upgraded,
     pub(crate) orders: Orders,
@@ -58,6 +59,7 @@ impl Client {
             pool,
             backoff,
             confirm_limit: ConfirmLimit::default(),
+            resumes: Turns::default(),
             is_closed: AtomicBool::new(false),
             upgraded: Upgraded::default(),
             orders: Orders::default(),

@@ -6,6 +6,8 @@
 //! - `push PREFIX COUNT ROUND` pushes one message to each key from `PREFIX.0` on. A user must get the rounds 1, 2 and so on.
 //! - `probe` begins to push 200 confirmed messages a second. Each later answer has their p99 since the previous answer.
 //! - `count` only answers.
+//!
+//! With `GATEWAY_LOG=broky_client=debug`, it logs why each stream has ended.
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a script reads the output")]
 
@@ -18,6 +20,7 @@ use anyhow::{Context as _, Result, bail};
 use broky_client::{Client, Message, Producer, SubscribeOptions, Subscription};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tracing_subscriber::EnvFilter;
 
 /// So many subscriptions open at a time.
 const OPENINGS_MAX: usize = 256;
@@ -32,6 +35,7 @@ static FAULTS: AtomicU64 = AtomicU64::new(0);
 
 #[tokio::main(worker_threads = 1)]
 async fn main() -> Result<()> {
+    tracing_subscriber::fmt().with_env_filter(EnvFilter::from_env("GATEWAY_LOG")).with_writer(std::io::stderr).init();
     let mut clients = Vec::new();
     for address in std::env::args().skip(1) {
         clients.push(Client::connect([address]).await?);

@@ -30,7 +30,7 @@ pub(crate) struct OpenStream {
     silence_timeout: Duration,
     /// The stream's received bytes when `silence` was started. `None` while the application does not wait.
     waits_at_bytes: Option<u64>,
-    /// For a covered stream whose `silence` has expired: ends when the whole connection is silent.
+    /// After `silence` has expired: ends when the arrived bytes are read. For a covered stream, the whole connection must be silent.
     connection_silence: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
 }
 
@@ -60,13 +60,10 @@ impl OpenStream {
             self.connection_silence = None;
         }
         ready!(self.silence.as_mut().poll(cx));
-        if self.responses.is_covered {
-            let life = Arc::clone(self.connection.life());
-            let silence =
-                self.connection_silence.get_or_insert_with(|| Box::pin(async move { life.silence(limit).await }));
-            ready!(silence.as_mut().poll(cx));
-            self.connection_silence = None;
-        }
+        let (life, is_covered) = (Arc::clone(self.connection.life()), self.responses.is_covered);
+        let silence = async move { if is_covered { life.silence(limit).await } else { life.catch_up().await } };
+        ready!(self.connection_silence.get_or_insert_with(|| Box::pin(silence)).as_mut().poll(cx));
+        self.connection_silence = None;
         Poll::Ready(Some(Err(CallError::TimedOut(limit))))
     }
 

@@ -18,6 +18,7 @@ mod options;
 mod progress;
 mod receive;
 mod slots;
+mod turns;
 mod upstream;
 mod zone;
 
@@ -42,6 +43,8 @@ pub use self::loss::Loss;
 pub use self::opener::Opener;
 pub use self::options::{OnSlow, ResumeToken, Start, SubscribeOptions};
 use self::progress::Taken;
+use self::turns::Turn;
+pub(crate) use self::turns::Turns;
 pub(crate) use self::upstream::Upstream;
 use self::zone::ZoneCheck;
 use crate::backoff::Backoff;
@@ -113,6 +116,8 @@ pub struct SubscriptionStats {
 }
 
 enum State {
+    /// Waits for its turn to replace a broken stream. The client tries the given address last.
+    Broken(Pin<Box<dyn Future<Output = Turn> + Send>>, Option<Arc<str>>),
     Opening(Pin<Box<dyn Future<Output = Result<Opened, OpenError>> + Send>>),
     Open(Box<OpenStream>),
     /// The next poll returns this error. Then the subscription has ended.
@@ -239,7 +244,7 @@ impl Subscription {
     pub fn address(&self) -> Option<&str> {
         match &self.state {
             State::Open(stream) => Some(stream.address()),
-            State::Opening(_) | State::Failed(_) | State::Ended => None,
+            State::Broken(..) | State::Opening(_) | State::Failed(_) | State::Ended => None,
         }
     }
 
@@ -248,7 +253,7 @@ impl Subscription {
     #[must_use]
     pub fn outage(&self) -> Option<Outage> {
         match &self.state {
-            State::Opening(_) => Some(self.reconnects.outage()),
+            State::Broken(..) | State::Opening(_) => Some(self.reconnects.outage()),
             State::Open(_) | State::Failed(_) | State::Ended => None,
         }
     }

@@ -163,6 +163,15 @@ impl Subscription {
                     let State::Failed(error) = std::mem::replace(&mut self.state, State::Ended) else { continue };
                     return Poll::Ready(Some(Err(error)));
                 }
+                State::Broken(turn, avoid) => {
+                    let Poll::Ready(turn) = turn.as_mut().poll(cx) else { return self.pending_unless_closed(cx) };
+                    let avoid = avoid.take();
+                    let reopening = self.opening().reopen(avoid);
+                    self.state = State::Opening(Box::pin(async move {
+                        let _turn = turn;
+                        reopening.await
+                    }));
+                }
                 State::Opening(opening) => {
                     let Poll::Ready(opened) = opening.as_mut().poll(cx) else { return self.pending_unless_closed(cx) };
                     match opened.map_err(Into::into).and_then(|opened| self.handle_opened(opened)) {
@@ -246,7 +255,7 @@ impl Subscription {
             avoid = stream.handle_break(&self.shared.pool, &error);
         }
         self.reconnects.handle_break();
-        self.state = State::Opening(Box::pin(self.opening().reopen(avoid)));
+        self.state = State::Broken(Box::pin(self.shared.resumes.take()), avoid);
     }
 
     fn pending_unless_closed<T>(&mut self, cx: &Context<'_>) -> Poll<Option<T>> {

@@ -208,10 +208,10 @@ impl Connection {
                 }
             },
         };
-        let caller = caller.map_err(|error| alert.text().unwrap_or_else(|| error.to_string()))?;
+        let (caller, reader) = caller.map_err(|error| alert.text().unwrap_or_else(|| error.to_string()))?;
         let connection = Self {
             address: Arc::clone(address),
-            life: Arc::new(Life::new(caller.traffic().clone())),
+            life: Arc::new(Life::new(caller.traffic().clone(), reader)),
             caller,
             is_encrypted: settings.tls.is_some(),
             bearer,

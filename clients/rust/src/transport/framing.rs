@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 
 use super::body::RequestBody;
 use super::connection::Settings;
+use super::reader::Reader;
 use super::sending::Sending;
 
 /// Largest DATA frame that the client accepts. A whole delivery fits into one frame, so the client need not copy its
@@ -34,13 +35,12 @@ impl Caller {
         address: &Arc<str>,
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         settings: &Settings,
-    ) -> Result<Self, Broken> {
+    ) -> Result<(Self, Reader), Broken> {
         let (window, _) = settings.windows();
         match plain::offer(stream, window.bytes()).await.map_err(Broken::Io)? {
             Agreed::Plain(stream, peer_window) => {
                 let (caller, running) = plain::connect(Link::new(stream, window, settings.keep_alive), peer_window);
-                run(address, running);
-                Ok(Self::Plain(caller))
+                Ok((Self::Plain(caller), Reader::spawn(address, running)))
             }
             Agreed::Http2(stream) => Self::begin_http2(address, stream, settings).await,
         }
@@ -51,15 +51,14 @@ impl Caller {
         address: &Arc<str>,
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         settings: &Settings,
-    ) -> Result<Self, Broken> {
+    ) -> Result<(Self, Reader), Broken> {
         let (window, connection_window_bytes) = settings.windows();
         let mut builder = h2::client::Builder::new();
         builder.initial_connection_window_size(connection_window_bytes).max_frame_size(FRAME_BYTES_MAX);
         // h2 counts each late frame of a cancelled call as an error, and would close the connection after 1,024 of them.
         builder.max_local_error_reset_streams(None);
         let (caller, running) = http2::connect(builder, stream, window, settings.keep_alive).await?;
-        run(address, running);
-        Ok(Self::Http2(caller))
+        Ok((Self::Http2(caller), Reader::spawn(address, running)))
     }
 
     /// Starts a call. A task in `sending` sends its body.
@@ -108,13 +107,4 @@ impl Caller {
             Self::Http2(caller) => caller.traffic(),
         }
     }
-}
-
-fn run(address: &Arc<str>, running: impl Future<Output = Result<(), Broken>> + Send + 'static) {
-    let peer = Arc::clone(address);
-    tokio::spawn(async move {
-        if let Err(error) = running.await {
-            tracing::debug!(peer = &*peer, %error, "connection ended");
-        }
-    });
 }

@@ -14,9 +14,10 @@ use broky_net::http2::Traffic;
 use broky_proto::v1::ConnectionHeartbeat;
 use prost::Message as _;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 
 use super::call::Responses;
+use super::reader::Reader;
 use super::status::CallError;
 use crate::sync::lock;
 
@@ -32,6 +33,7 @@ const LIMITS_MAX: u32 = 12;
 /// The signs of life on one connection.
 pub(crate) struct Life {
     traffic: Traffic,
+    reader: Reader,
     heard: Mutex<Heard>,
     /// Whether the heartbeats have ended, or do not cover some call.
     is_mixed: AtomicBool,
@@ -48,8 +50,9 @@ struct Heard {
 }
 
 impl Life {
-    pub(super) fn new(traffic: Traffic) -> Self {
-        Self { traffic, heard: Mutex::default(), is_mixed: AtomicBool::new(false), is_late: watch::Sender::new(true) }
+    pub(super) fn new(traffic: Traffic, reader: Reader) -> Self {
+        let is_late = watch::Sender::new(true);
+        Self { traffic, reader, heard: Mutex::default(), is_mixed: AtomicBool::new(false), is_late }
     }
 
     /// Reads the heartbeats until they end.
@@ -71,9 +74,9 @@ impl Life {
     }
 
     async fn next(&self, heartbeats: &mut Responses) -> Option<ConnectionHeartbeat> {
-        let next = match timeout(LATE, heartbeats.next()).await {
-            Ok(next) => next,
-            Err(_) => {
+        let next = match self.reader.within(LATE, heartbeats.next()).await {
+            Some(next) => next,
+            None => {
                 self.is_late.send_replace(true);
                 heartbeats.next().await
             }
@@ -90,15 +93,16 @@ impl Life {
     pub(crate) async fn silence(&self, limit: Duration) {
         let mut counted = (Instant::now(), self.traffic.received_bytes());
         loop {
+            if limit >= LATE {
+                // This cannot fail, because `self` has the sender.
+                let _ = self.is_late.subscribe().wait_for(|is_late| *is_late).await;
+            }
+            self.catch_up().await;
             if counted.0.elapsed() >= 2 * limit {
                 let (_, before) = std::mem::replace(&mut counted, (Instant::now(), self.traffic.received_bytes()));
                 if counted.1 - before < 2 * limit.as_secs() * TRICKLE_RATE && *self.is_late.borrow() {
                     return;
                 }
-            }
-            if limit >= LATE {
-                // This cannot fail, because `self` has the sender.
-                let _ = self.is_late.subscribe().wait_for(|is_late| *is_late).await;
             }
             let heard_at = self.of_all_calls().map(|_| self.traffic.heard_at()).or_else(|| lock(&self.heard).at);
             match heard_at.filter(|at| at.elapsed() < limit) {
@@ -129,7 +133,7 @@ impl Life {
             let before = std::mem::replace(&mut received, self.traffic.received_bytes());
             self.has_progress(limit) || self.is_working(limit) && received - before >= PROGRESS_BYTES_MIN
         };
-        wait_while(has_moved, limit, call).await
+        self.wait_while(has_moved, limit, call).await
     }
 
     /// Waits for the outcome of a push or of a change of a group, until the node has not been [working](Self::is_working) for `limit`.
@@ -138,26 +142,32 @@ impl Life {
         limit: Duration,
         call: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, CallError> {
-        wait_while(|| self.has_progress(limit / 2) || self.is_working(limit / 2), limit, call).await
+        self.wait_while(|| self.has_progress(limit / 2) || self.is_working(limit / 2), limit, call).await
     }
 
     fn of_all_calls(&self) -> Option<Heard> {
         Some(*lock(&self.heard)).filter(|heard| heard.at.is_some() && !self.is_mixed.load(Ordering::Relaxed))
     }
-}
 
-async fn wait_while<T>(
-    mut has_progress: impl FnMut() -> bool,
-    limit: Duration,
-    call: impl Future<Output = Result<T, CallError>>,
-) -> Result<T, CallError> {
-    let mut call = std::pin::pin!(call);
-    let mut limits = 1;
-    loop {
-        match timeout(limit, &mut call).await {
-            Ok(result) => return result,
-            Err(_) if limits < LIMITS_MAX && has_progress() => limits += 1,
-            Err(_) => return Err(CallError::TimedOut(limit * limits)),
+    /// Waits until the client has read the bytes that have arrived. Only then does an expired time limit show silence.
+    pub(crate) async fn catch_up(&self) {
+        self.reader.catch_up().await;
+    }
+
+    async fn wait_while<T>(
+        &self,
+        mut has_progress: impl FnMut() -> bool,
+        limit: Duration,
+        call: impl Future<Output = Result<T, CallError>>,
+    ) -> Result<T, CallError> {
+        let mut call = std::pin::pin!(call);
+        let mut limits = 1;
+        loop {
+            match self.reader.within(limit, &mut call).await {
+                Some(result) => return result,
+                None if limits < LIMITS_MAX && has_progress() => limits += 1,
+                None => return Err(CallError::TimedOut(limit * limits)),
+            }
         }
     }
 }

@@ -25,6 +25,7 @@ mod kept;
 mod life;
 mod pool;
 mod probe;
+mod reader;
 mod sending;
 mod status;
 mod token;
