@@ -3,7 +3,7 @@
 //! The session fetches a page only when it has sent the last one, so no limit of a queue drops a value. But an open
 //! subscription holds memory, and streams to other nodes. So a worker has only a few places for *long* lookups, which go
 //! beyond their first page. A lookup without a place is *parked*: it closes, and later skips the values that it has had.
-//! Full memory parks a lookup too, also after its last page. So that drops no value either.
+//! Full memory parks a lookup too, also after its last page. It drops values only after a failover or a change of their filters.
 
 use std::time::Duration;
 
@@ -126,7 +126,7 @@ impl MqttSession {
     }
 
     fn resume_lookup(&mut self, cx: &mut Context<'_>, hub: &Common) -> Option<Timestamp> {
-        if !self.can_send() {
+        if !self.can_send(cx) {
             return None;
         }
         if !has_place(cx) {

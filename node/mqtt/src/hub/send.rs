@@ -45,7 +45,7 @@ impl MqttSession {
     /// Returns when to try again, if the link to the front is full.
     pub(super) fn send(&mut self, cx: &mut Context<'_>, hub: &mut Common) -> Option<Timestamp> {
         let mut to = self.attachment?;
-        if to.address.link.is_some_and(|link| cx.out.links.is_full(link)) {
+        if to.has_full_link(cx) {
             return Some(cx.now.plus(FULL_LINK_PAUSE));
         }
         while to.unwritten_bytes < WINDOW_BYTES {
@@ -65,8 +65,9 @@ impl MqttSession {
     }
 
     /// Whether the client can take a message of any QoS.
-    pub(super) fn can_send(&self) -> bool {
-        self.attachment.as_ref().is_some_and(|to| to.unwritten_bytes < WINDOW_BYTES && self.has_flight_room(to))
+    pub(super) fn can_send(&self, cx: &mut Context<'_>) -> bool {
+        let Some(to) = &self.attachment else { return false };
+        to.unwritten_bytes < WINDOW_BYTES && self.has_flight_room(to) && !to.has_full_link(cx)
     }
 
     fn has_flight_room(&self, to: &Attachment) -> bool {
@@ -226,6 +227,10 @@ impl MqttSession {
 }
 
 impl Attachment {
+    fn has_full_link(&self, cx: &mut Context<'_>) -> bool {
+        self.address.link.is_some_and(|link| cx.out.links.is_full(link))
+    }
+
     pub(super) fn takes(&self, header: &Header, message: &Message) -> bool {
         let Terms { packet_bytes_max: max, version, .. } = self.terms;
         max == u32::MAX || header.packet_bytes(message, version) <= max as usize
