@@ -83,6 +83,11 @@ pub const ALL: &[Case] = &[
         script: |world| cut_for_long(world, &[0, 1], &[2, 3, 4], Cut::Drop),
     },
     Case { name: "cut-pair", shape: || Shape::plain(2), script: |world| cut_for_long(world, &[0], &[1], Cut::Drop) },
+    Case {
+        name: "minority-has-all",
+        shape: || Shape { vbuckets: 2, copies: Copies { replicas: 1, min_isr: 1 }, ..Shape::plain(4) },
+        script: all_holders_are_cut_off_together,
+    },
     Case { name: "one-way", shape: three, script: node_only_receives_and_then_only_sends },
     Case { name: "leader-unheard", shape: three, script: node_loses_only_the_raft_leader },
     Case { name: "wrong-clock", shape: with_a_wrong_clock, script: all_restart_several_times },
@@ -102,6 +107,17 @@ impl Case {
 
 fn three() -> Shape {
     Shape::plain(3)
+}
+
+/// A pause costs one of the two holders its vote. So their side has a minority.
+fn all_holders_are_cut_off_together(world: &mut World) -> Outcome {
+    world.until(Duration::from_secs(10), |_| false)?;
+    let is_holder =
+        |at: &usize| world.process(*at).is_some_and(|it| it.me().is_some_and(|me| it.map().copies_at(me.node) > 0));
+    let (holders, others): (Vec<_>, Vec<_>) = world.production().into_iter().partition(is_holder);
+    world.pause(holders[0], Duration::from_secs(4));
+    world.until(Duration::from_secs(15), |_| false)?;
+    cut_for_long(world, &holders, &others, Cut::Reset)
 }
 
 fn with_folders() -> Shape {
@@ -482,6 +498,7 @@ mod tests {
         failover_does_not_wait_for_a_voter_that_is_aside: "sick-voter",
         only_the_minority_sends_its_clients_away: "minority",
         both_nodes_of_a_cut_pair_answer_their_clients: "cut-pair",
+        minority_with_all_copies_keeps_its_clients: "minority-has-all",
         cut_in_one_direction_sends_clients_away: "one-way",
         loss_of_only_the_raft_leader_sends_no_client_away: "leader-unheard",
         one_wrong_clock_does_not_measure_a_stop: "wrong-clock",

@@ -59,12 +59,12 @@ async fn judge(monitor: &Monitor) -> Option<Reach> {
     let me = monitor.node.me()?;
     let map = monitor.node.map();
     let voters = voters(monitor, &map);
-    let was_cut_off = monitor.cut_off.borrow().is_some();
+    let asks_all = monitor.cut_off.borrow().is_some() || !holders_have_majority(&map, &voters);
     let mut dials = JoinSet::new();
     for (id, node) in map.nodes().filter(|(id, _)| *id != me.node) {
         let is_voter = voters.iter().any(|set| set.contains(&Some(id)));
         // During a mere election, all nodes must not dial all others.
-        if is_voter || was_cut_off {
+        if is_voter || asks_all {
             let peers = monitor.peers.clone();
             let member = Member { node: id, incarnation: node.incarnation };
             let address = node.addresses.peer.clone();
@@ -84,6 +84,12 @@ async fn judge(monitor: &Monitor) -> Option<Reach> {
     // A saturated link can drop each dial, while its data still arrives.
     reach.members.extend(monitor.peers.dialler().data_links.heard_within(timing::SILENCE));
     reach.is_cut_off(&map, &voters).then_some(reach)
+}
+
+/// Whether most voters are in an ISR. Otherwise a minority can have all in-sync copies, so the other nodes matter too.
+fn holders_have_majority(map: &ClusterMap, voters: &[Vec<Option<NodeId>>]) -> bool {
+    let is_holder = |node: &&NodeId| map.vbuckets().flat_map(|(_, it)| &it.isr).any(|it| it.node == **node);
+    voters.iter().all(|set| 2 * set.iter().flatten().filter(is_holder).count() > set.len())
 }
 
 /// Between two raft groups, the living nodes count as the voters.
