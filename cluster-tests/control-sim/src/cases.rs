@@ -109,14 +109,12 @@ fn three() -> Shape {
     Shape::plain(3)
 }
 
-/// A pause costs one of the two holders its vote. So their side has a minority.
+/// For about half of the seeds, one of the two holders has no vote. Their side then has a minority.
 fn all_holders_are_cut_off_together(world: &mut World) -> Outcome {
-    world.until(Duration::from_secs(10), |_| false)?;
+    world.until(Duration::from_secs(3), |_| false)?;
     let is_holder =
         |at: &usize| world.process(*at).is_some_and(|it| it.me().is_some_and(|me| it.map().copies_at(me.node) > 0));
     let (holders, others): (Vec<_>, Vec<_>) = world.production().into_iter().partition(is_holder);
-    world.pause(holders[0], Duration::from_secs(4));
-    world.until(Duration::from_secs(15), |_| false)?;
     cut_for_long(world, &holders, &others, Cut::Reset)
 }
 

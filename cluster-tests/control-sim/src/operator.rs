@@ -18,7 +18,7 @@ const LOOKS_MAX: usize = 45;
 /// Repairs the network, and then follows the status until the cluster is whole.
 pub(crate) fn restore(world: &mut World) -> Outcome {
     world.heal();
-    for _ in 0..LOOKS_MAX {
+    for look in 0..LOOKS_MAX {
         if world.until(LOOK, World::is_whole)? {
             return check_above_abandoned(world);
         }
@@ -27,6 +27,9 @@ pub(crate) fn restore(world: &mut World) -> Outcome {
         }
         stop_namesakes(world);
         correct_joins(world)?;
+        if look == LOOKS_MAX / 2 {
+            introduce_strangers(world)?;
+        }
         name_lost_machines(world);
         for name in missing_nodes(world) {
             start_again(world, &name)?;
@@ -101,6 +104,18 @@ fn are_strangers(world: &World, one: usize, other: usize) -> bool {
     };
     cluster_of(one).zip(cluster_of(other)).is_some_and(|(ours, theirs)| ours != theirs)
         && !side(one).any(|ours| side(other).any(|theirs| may_find(ours, theirs) || may_find(theirs, ours)))
+}
+
+/// Restarts one node with the addresses of all nodes, if `--expect` has let it stay in a cluster that the others cannot find.
+/// Each status then lacks nodes that are running.
+fn introduce_strangers(world: &mut World) -> Outcome {
+    let seats = world.production();
+    let strangers = |at: &usize| seats.iter().filter(|other| are_strangers(world, *at, **other)).count();
+    let Some(at) = seats.iter().copied().filter(|at| strangers(at) > 0).max_by_key(strangers) else { return Ok(()) };
+    world.seats[at].config.join = seats.iter().map(|at| world.seats[*at].config.addresses.peer.clone()).collect();
+    world.reach("the operator introduces two clusters");
+    world.kill(at);
+    world.start(at)
 }
 
 /// Restarts a node that is in no cluster with the addresses of all nodes, when its status says that `--join` lacks one, or when
