@@ -10,7 +10,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 /// With fewer turns, each request of a node for history serves fewer resumes.
 const TURNS_MAX: usize = 1_024;
-/// A resume that takes longer goes on without its turn. It may wait for a vbucket that the others do not need.
+/// After this time, a resume continues without its turn. It may wait for a vbucket that the others do not need.
 const TURN_TIME: Duration = Duration::from_secs(3);
 
 /// The turns of one client, which go to the resumes in order.
