@@ -95,7 +95,10 @@ impl World {
         let done = act(shard, &mut out, now);
         self.look_at(at);
         self.record_node(at.node);
-        out.replies.iter().for_each(|reply| self.record_answer(at, &reply.outcome));
+        for reply in &out.replies {
+            self.see_answer(at, reply);
+            self.record_answer(at, &reply.outcome);
+        }
         if self.output.is_ruled {
             self.worker(at).shard.check_invariants();
         }
@@ -269,6 +272,7 @@ impl World {
     fn store(&mut self, at: WorkerId, request: &Bytes, push: &Push, ticket: Ticket) {
         let time = self.push_time(at);
         self.checks.time_to_live.note_offered(request, push);
+        self.await_answer(at, request, push, ticket);
         self.act(at, |shard, out, now| {
             shard.handle_time(now);
             shard.push(time, request, push, ticket, out);

@@ -8,6 +8,7 @@
 //! one.
 
 mod acked_kept;
+mod answers;
 mod best_kept;
 mod committed_only;
 mod coverage;
@@ -33,6 +34,7 @@ use super::message::{MessageId, RECORDS};
 use super::worker::WorkerId;
 use super::world::World;
 use acked_kept::AckedKept;
+use answers::Answers;
 use best_kept::BestKept;
 use committed_only::CommittedOnly;
 use groups::Groups;
@@ -75,6 +77,7 @@ pub(super) type Broken = (&'static str, String);
 /// The state of all rules.
 pub(super) struct Checks {
     acked_kept: AckedKept,
+    answers: Answers,
     best_kept: BestKept,
     order: Order,
     no_phantom: NoPhantom,
@@ -93,6 +96,7 @@ impl Checks {
     pub(super) fn new(vbuckets: VBucketCount) -> Self {
         Self {
             acked_kept: AckedKept::new(vbuckets),
+            answers: Answers::default(),
             best_kept: BestKept::default(),
             order: Order::default(),
             no_phantom: NoPhantom::default(),

@@ -191,9 +191,14 @@ impl World {
 
     /// Counts the messages that a node forwards, if they are from one of these producers.
     pub(super) fn count_forwarded(&mut self, push: &Push) {
-        if (1..=self.producers.len() as u64).contains(&push.producer.0) {
+        if self.is_of_producer(push) {
             self.checks.coverage.forwarded += push.entries.len() as u64;
         }
+    }
+
+    /// Whether a request is from one of these producers.
+    pub(super) fn is_of_producer(&self, push: &Push) -> bool {
+        (1..=self.producers.len() as u64).contains(&push.producer.0)
     }
 
     /// Passes the new outcomes of a producer's tickets to the rules.
