@@ -5,6 +5,7 @@
 //! it once, and each subscriber gets a reference to the same bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::BuildHasher as _;
 use std::sync::Arc;
 
 use broky_proto::error::Refusal;
@@ -13,7 +14,7 @@ use broky_proto::limits::{KEY_PARTITIONS_MAX, PATTERNS_MAX};
 use broky_proto::v1::{ErrorCode, Open};
 use broky_proto::wire::Fields;
 use bytes::Bytes;
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxBuildHasher, FxHashMap};
 use slab::Slab;
 
 use crate::blocks::{Block, BlockSeq};
@@ -274,12 +275,22 @@ pub fn effective_partition<'a>(message: &'a [u8], fields: &Fields) -> &'a [u8] {
     }
 }
 
+/// A key that is ordered by its hash first. Comparing two keys costs several cache misses, and a hash map would stall when it grows.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Hashed(u64, Arc<InterestKey>);
+
+impl Hashed {
+    fn of(key: Arc<InterestKey>) -> Self {
+        Self(FxBuildHasher.hash_one(&key), key)
+    }
+}
+
 /// All interests (patterns and key_partitions of subscriptions), and an index that finds them by the key of a message.
 #[derive(Debug)]
 pub(crate) struct Interests {
     vbuckets: VBucketCount,
     table: Slab<Interest>,
-    by_key: BTreeMap<Arc<InterestKey>, InterestId>,
+    by_key: BTreeMap<Hashed, InterestId>,
     /// The interests that have a subscription, under each of their vbuckets. `None` stands for all vbuckets.
     subscribed: BTreeSet<(Option<VBucketId>, InterestId)>,
     /// Finds interests by the key of a message. It lacks the interests in `match_all` and `by_token`.
@@ -331,7 +342,7 @@ impl Interests {
 
     /// Whether a relay has this interest.
     pub(crate) fn is_relayed(&self, key: &InterestKey) -> bool {
-        self.by_key.get(key).is_some_and(|id| self.at(*id).relays > 0)
+        self.by_key.get(&Hashed::of(Arc::new(key.clone()))).is_some_and(|id| self.at(*id).relays > 0)
     }
 
     /// Finds the interests that may want a message, and appends them to `found`. Each has a matching pattern, but the caller must
@@ -444,11 +455,12 @@ impl Interests {
     /// Adds one user (a subscription or a relay) to the interest with these patterns and key_partitions. Creates the
     /// interest if necessary. `tail` is the sequence number of the feed's next block.
     pub(crate) fn acquire(&mut self, key: InterestKey, tail: BlockSeq) -> InterestId {
-        if let Some(id) = self.by_key.get(&key).copied() {
+        let key = Arc::new(key);
+        let hashed = Hashed::of(key.clone());
+        if let Some(id) = self.by_key.get(&hashed).copied() {
             self.at_mut(id).users += 1;
             return id;
         }
-        let key = Arc::new(key);
         let mut tokens: Vec<Token> = key.key_partitions.iter().map(|kp| Token::of(kp, kp)).collect();
         tokens.sort_unstable();
         tokens.dedup();
@@ -490,7 +502,7 @@ impl Interests {
         } else {
             key.patterns.iter().for_each(|pattern| self.index.insert(pattern, id));
         }
-        self.by_key.insert(key, id);
+        self.by_key.insert(hashed, id);
         id
     }
 
@@ -502,7 +514,7 @@ impl Interests {
             return;
         }
         let interest = self.table.remove(id.0 as usize);
-        self.by_key.remove(&interest.key);
+        self.by_key.remove(&Hashed::of(interest.key.clone()));
         if interest.is_match_all() {
             self.match_all.retain(|other| *other != id);
         } else if interest.is_by_token {

@@ -51,7 +51,7 @@ pub use fill::{Filling, Range};
 pub use holding::Holding;
 pub use interest::{InterestKey, Want, WantId, effective_partition};
 pub use node_info::DeliveryConfig;
-pub use pattern::{Pattern, PatternError, is_system_key};
+pub use pattern::{Pattern, PatternError, PatternKind, is_system_key};
 pub use poll::{Content, Framed, JOINED_BYTES_MAX, Poll, SMALL_BYTES};
 pub use quota::Quota;
 pub use readers::HEARTBEAT_SLOTS;

@@ -198,6 +198,8 @@ impl Relay<'_> {
 
     fn begin_want(&mut self, id: WantId, key: InterestKey, changed: &mut Changed, out: &mut Outbox) {
         let Upstreams { wants, links, sources, .. } = self.upstreams;
+        wants.make_room();
+        wants.withdraw(links, out);
         let mut vbuckets = key.vbuckets(self.config.vbuckets);
         let links: BTreeSet<_> = match &mut vbuckets {
             Some(vbuckets) => {
@@ -215,11 +217,18 @@ impl Relay<'_> {
 
     fn end_want(&mut self, id: WantId, changed: &mut Changed, out: &mut Outbox) {
         let upstreams = &mut *self.upstreams;
-        upstreams.wants.end(id, upstreams.links.keys().copied(), changed, out);
+        upstreams.wants.end(id, changed);
+        upstreams.wants.withdraw(&upstreams.links, out);
         if upstreams.wants.is_empty() && upstreams.lacks_vbuckets {
             // Without interests, `rewatch` may skip all vbuckets. The next subscription must not inherit this wait.
             upstreams.missing_since.values_mut().for_each(|since| *since = None);
         }
+    }
+
+    /// Withdraws one tick's share of the ended interests.
+    pub(crate) fn withdraw_ended(&mut self, out: &mut Outbox) {
+        self.upstreams.wants.handle_tick();
+        self.upstreams.wants.withdraw(&self.upstreams.links, out);
     }
 
     pub(crate) fn handle_upstream_open(&mut self, id: UpstreamId, member: Member, out: &mut Outbox) {

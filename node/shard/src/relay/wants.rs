@@ -3,20 +3,26 @@
 //! A *wide* interest can match messages in every vbucket, and goes to all leaders. A *narrow* one names its key_partitions. It goes
 //! only to the leaders of their vbuckets, and only while these are relayed.
 //!
+//! An interest that has ended costs a leader only memory and needless messages. So when a crowd leaves, each tick withdraws a few of
+//! its interests. Withdrawing all at once would keep every leader of the cluster busy at the same moment.
+//!
 //! **Invariant:** a link has each interest in a vbucket before it gets a watch for that vbucket. An interest that begins later is
 //! confirmed only when that link has answered.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use broky_delivery::{InterestKey, WantId};
+use broky_delivery::{InterestKey, Pattern, PatternKind, WantId};
 use broky_proto::data_v1::{Unwant, Want, to_owner};
-use broky_proto::id::{VBucketCount, VBucketId};
+use broky_proto::id::{Member, VBucketCount, VBucketId};
 use broky_proto::relay::encode_to_owner;
 use broky_proto::vbucket_map::VBucketMap;
 use bytes::Bytes;
 
 use crate::ids::UpstreamId;
 use crate::outbox::Outbox;
+
+/// A tick withdraws one of this many ended interests, but at least one.
+const WITHDRAWAL_TICKS: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Wants {
@@ -26,6 +32,10 @@ pub(super) struct Wants {
     narrow: VBucketMap<BTreeSet<WantId>>,
     /// The links whose answers a new interest awaits.
     pending: BTreeMap<WantId, Vec<UpstreamId>>,
+    /// The ended interests that leaders still have, by their [`precision`]. A narrow one has its links.
+    ended: BTreeMap<(usize, WantId), Option<Vec<UpstreamId>>>,
+    /// How many of them may be withdrawn before the next tick.
+    allowance: usize,
 }
 
 #[derive(Debug)]
@@ -36,6 +46,7 @@ struct Known {
     vbuckets: Option<Vec<VBucketId>>,
     /// The links that have a narrow interest. Some may be closed.
     links: Vec<UpstreamId>,
+    precision: usize,
 }
 
 /// An interest that has begun.
@@ -57,7 +68,7 @@ pub(super) struct Changed {
 impl Wants {
     pub(super) fn new(vbuckets: VBucketCount) -> Self {
         let narrow = VBucketMap::new(vbuckets, |_| BTreeSet::new());
-        Self { all: BTreeMap::new(), wide: 0, narrow, pending: BTreeMap::new() }
+        Self { all: BTreeMap::new(), wide: 0, narrow, pending: BTreeMap::new(), ended: BTreeMap::new(), allowance: 1 }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -90,17 +101,11 @@ impl Wants {
             self.wide += 1;
         }
         let links = if vbuckets.is_some() { links } else { Vec::new() };
-        self.all.insert(id, Known { frame: encode(false), vbuckets, links });
+        self.all.insert(id, Known { frame: encode(false), vbuckets, links, precision: precision(&key) });
     }
 
-    /// Withdraws an interest from those of the `open` links that have it.
-    pub(super) fn end(
-        &mut self,
-        id: WantId,
-        open: impl Iterator<Item = UpstreamId>,
-        changed: &mut Changed,
-        out: &mut Outbox,
-    ) {
+    /// Ends an interest. The leaders keep it until [`Wants::withdraw`].
+    pub(super) fn end(&mut self, id: WantId, changed: &mut Changed) {
         let Some(known) = self.all.remove(&id) else { unreachable!("{id:?} has ended without a beginning") };
         self.pending.remove(&id);
         for vbucket in known.vbuckets.iter().flatten() {
@@ -111,8 +116,34 @@ impl Wants {
             self.wide -= 1;
             changed.is_all |= self.wide == 0;
         }
-        for link in open.filter(|link| known.vbuckets.is_none() || known.links.contains(link)) {
-            out.to_upstreams.push((link, encode_to_owner(to_owner::Frame::Unwant(Unwant { interest: id.0 })).into()));
+        let links = known.vbuckets.map(|_| known.links);
+        if links.as_ref().is_none_or(|links| !links.is_empty()) {
+            self.ended.insert((known.precision, id), links);
+        }
+    }
+
+    /// Allows the withdrawals of one tick.
+    pub(super) fn handle_tick(&mut self) {
+        self.allowance = 1 + self.ended.len() / WITHDRAWAL_TICKS;
+    }
+
+    /// Allows one more withdrawal, for an interest that begins. So ended interests do not pile up, however fast subscribers change.
+    pub(super) fn make_room(&mut self) {
+        self.allowance += 1;
+    }
+
+    /// Withdraws the allowed number of ended interests from those of the `open` links that have them.
+    pub(super) fn withdraw(&mut self, open: &BTreeMap<UpstreamId, Member>, out: &mut Outbox) {
+        if open.is_empty() {
+            self.ended.clear();
+        }
+        while self.allowance > 0
+            && let Some(((_, id), links)) = self.ended.pop_first()
+        {
+            self.allowance -= 1;
+            let frame = encode_to_owner(to_owner::Frame::Unwant(Unwant { interest: id.0 }));
+            let holders = open.keys().filter(|link| links.as_ref().is_none_or(|links| links.contains(link)));
+            out.to_upstreams.extend(holders.map(|link| (*link, frame.clone().into())));
         }
     }
 
@@ -154,4 +185,11 @@ impl Wants {
         confirmed.retain(|id| self.handle_answer(*id, link));
         confirmed
     }
+}
+
+/// Lower for an interest that probably matches more messages. Such a one is withdrawn first.
+fn precision(key: &InterestKey) -> usize {
+    let of_pattern =
+        |it: &Pattern| if it.kind() == PatternKind::Exact { usize::MAX } else { it.literal_prefix().len() };
+    key.parsed_patterns().iter().map(of_pattern).min().unwrap_or_default()
 }

@@ -317,6 +317,7 @@ impl Shard {
         self.flush(out);
         self.send_late_notices(out);
         self.relay().rewatch(out);
+        self.relay().withdraw_ended(out);
         let now = self.now;
         self.relay().end_overdue_readers(now, out);
         self.allocator().count_interests(out);
