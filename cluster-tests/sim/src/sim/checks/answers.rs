@@ -33,7 +33,7 @@ impl World {
         }
     }
 
-    /// Checks the places of the messages that a shard reports as committed.
+    /// Checks the messages that a shard reports as committed, as if the answer had reached their producer.
     pub(in crate::sim) fn see_answer(&mut self, at: WorkerId, Reply { ticket, outcome }: &Reply) {
         let Some(asked) = self.checks.answers.0.get(&(at.node, self.nodes[at.node].life, *ticket)) else { return };
         let has_failed =
@@ -42,10 +42,10 @@ impl World {
         for &Position { first, count, vbucket, lineage, epoch, offset } in &outcome.positions {
             let vbucket = VBucketId(u16::try_from(vbucket).unwrap());
             for (index, offset) in (first..first + count).zip(offset..).filter(|(index, _)| !has_failed(*index)) {
-                committed.push((asked[&index], Place { vbucket, lineage, epoch, offset }));
+                // A request can also have messages that another shard has answered under the ticket of a part.
+                committed.extend(asked.get(&index).map(|id| (*id, Place { vbucket, lineage, epoch, offset })));
             }
         }
-        let sound = committed.into_iter().try_for_each(|(id, place)| self.checks.place(id, place));
-        self.judge(sound);
+        committed.into_iter().for_each(|(id, place)| self.check_kept(id, place));
     }
 }

@@ -205,6 +205,11 @@ impl World {
             }
             return;
         };
+        self.check_kept(id, place);
+    }
+
+    /// Notes the place of an acknowledged message, and checks that all ISR members have it.
+    fn check_kept(&mut self, id: MessageId, place: Place) {
         let sound = self.checks.place(id, place);
         self.checks.acked_kept.note(id, place);
         let sound = sound.and_then(|()| acked_kept::check_holders(self, place.vbucket));
