@@ -20,8 +20,8 @@ from argparse import Namespace
 from collections.abc import Callable
 
 from checks.bench.brokers import Broker
-from checks.cluster.subscribers import Gateway, add_gateway, subscriptions
-from checks.nodes import MIB, Cluster, connect_to, get
+from checks.cluster.subscribers import Gateway, add_gateway, interests, subscriptions
+from checks.nodes import MIB, Cluster, Node, connect_to, get
 from checks.script import allow_files, need_tool, new_parser
 
 STEPS = ("empty", "open", "idle", "delivered", "unrelated", "death", "restart", "close")
@@ -81,12 +81,12 @@ def measure_broky(options: Namespace, kind: str, nodes: int, users: int) -> None
         gateway = Gateway(cluster, options.gateway, cluster.clients)
         meter = Meter(cluster, f"{kind} | {nodes} | {users}", options.steps, probe)
 
-        def wait_for_subscriptions(count: int) -> None:
+        def wait_for_sum(gauge: Callable[[Node], float], count: int) -> None:
             def is_reached() -> bool:
                 time.sleep(0.25)  # each report costs the nodes CPU time
-                return sum(subscriptions(node) for node in cluster.nodes if node.is_wanted) == count
+                return sum(gauge(node) for node in cluster.nodes if node.is_wanted) == count
 
-            cluster.wait_for(f"{count} subscriptions are open", is_reached, 300)
+            cluster.wait_for(f"the nodes have {count} {gauge.__name__}", is_reached, 300)
 
         def deliver() -> None:
             gateway.deliver()
@@ -94,7 +94,7 @@ def measure_broky(options: Namespace, kind: str, nodes: int, users: int) -> None
 
         def kill() -> None:
             cluster.nodes[-1].kill()
-            wait_for_subscriptions(users)
+            wait_for_sum(subscriptions, users)
             deliver()
 
         def restart() -> None:
@@ -107,8 +107,7 @@ def measure_broky(options: Namespace, kind: str, nodes: int, users: int) -> None
 
         def close() -> None:
             gateway.close()
-            wait_for_subscriptions(0)
-            time.sleep(1)  # a part of the measurement: the other nodes release the interests
+            wait_for_sum(interests, 0)
 
         meter.measure("empty", lambda: time.sleep(options.idle_seconds / 10))
         meter.measure("open", lambda: gateway.open(users, kind))

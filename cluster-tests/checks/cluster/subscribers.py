@@ -3,7 +3,7 @@
     scripts/check subscribers [--binary target/release/broky] [--nodes 9 --subscribers 90000 --others 200000] [CHECK ...]
 
     wide     Other keys get messages, and the node with the most subscribers is killed. Each subscriber gets its next message once,
-             and no gap. No living follower leaves an ISR.
+             and no gap. Then all leave at once. No living follower leaves an ISR.
     narrow   The same, with subscriptions that name their key_partition.
     changes  A flood replaces the history. Then a node joins, and another one stops. No subscriber gets a gap.
     full     The subscriptions exceed the memory of a small node. The cluster refuses with the cause, and serves the others.
@@ -73,6 +73,11 @@ def subscriptions(node: Node) -> float:
     return node.metric("broky_delivery_subscriptions")
 
 
+def interests(node: Node) -> float:
+    """Includes those that the node holds for the subscribers of other nodes."""
+    return node.metric("broky_delivery_interests")
+
+
 def departures(nodes: Sequence[Node], victim: Node) -> list[str]:
     """The log lines in which one of these nodes removes a follower other than the victim from an ISR."""
     lines = (line for node in nodes for line in node.log_text().splitlines() if "a follower leaves the ISR" in line)
@@ -93,6 +98,7 @@ def check_death(options: Namespace, kind: str) -> str:
         gateway.deliver()
         gateway.close()
         cluster.wait_for("the subscriptions end", lambda: not any(map(subscriptions, living)))
+        cluster.wait_for("the leaders forget them", lambda: not any(map(interests, living)))
         assert options.untimed or not departures(living, victim), departures(living, victim)
     return f"{moved:.0f} of {options.subscribers} subscribers lost their node; all had their next message after {seconds:.1f} s"
 
