@@ -179,3 +179,21 @@ fn old_sequence_of_an_evicted_producer_has_an_unknown_outcome() {
     assert!(dedup.forget_oldest());
     assert!(!dedup.forget_oldest());
 }
+
+#[test]
+fn eviction_visits_about_eight_producers_among_any_number() {
+    for count in [10, 100, 1_000] {
+        let mut dedup = Dedup::default();
+        (0..count).for_each(|producer| dedup.stored(of(producer, 1), 1, Offset(producer), ALL));
+        let mut visited = 0;
+        for next in count..11 * count {
+            let listed = dedup.oldest.0.len();
+            assert!(dedup.forget_oldest());
+            // Only a search among all producers keeps the list from shrinking.
+            visited += if dedup.oldest.0.len() >= listed { count } else { 1 };
+            assert_eq!(dedup.check(of(next - count, 1)), Verdict::New, "the oldest one is evicted");
+            dedup.stored(of(next, 1), 1, Offset(next), ALL);
+        }
+        assert!(visited <= 9 * 10 * count, "{visited} visits among {count} producers");
+    }
+}
