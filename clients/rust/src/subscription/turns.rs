@@ -1,7 +1,8 @@
 //! Limits how many subscriptions of a client resume at a time.
 //!
 //! A dead node can break 10,000 of them at once. Together, their resumes would stall the client and the nodes for longer
-//! than a confirmation may take.
+//! than a confirmation may take. Turns also begin no faster than the runtime runs its other tasks. Otherwise a client with little
+//! CPU time would pile up resumes, and each of its tasks would wait for seconds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,26 +13,34 @@ use tokio::sync::{Semaphore, oneshot};
 const TURNS_MAX: usize = 1_024;
 /// After this time, a resume continues without its turn. It may wait for a vbucket that the others do not need.
 const TURN_TIME: Duration = Duration::from_secs(3);
+/// So many turns begin before the runtime's other tasks run again.
+const BEGINNINGS_MAX: usize = 16;
 
 /// The turns of one client, which go to the resumes in order.
-pub(crate) struct Turns(Arc<Semaphore>);
+pub(crate) struct Turns {
+    running: Arc<Semaphore>,
+    beginning: Arc<Semaphore>,
+}
 
 /// Dropping this ends the turn.
 pub(super) type Turn = Option<oneshot::Sender<()>>;
 
 impl Default for Turns {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(TURNS_MAX)))
+        Self { running: Arc::new(Semaphore::new(TURNS_MAX)), beginning: Arc::new(Semaphore::new(BEGINNINGS_MAX)) }
     }
 }
 
 impl Turns {
     pub(super) fn take(&self) -> impl Future<Output = Turn> + use<> {
         let (grant, granted) = oneshot::channel();
-        let permits = Arc::clone(&self.0);
+        let (running, beginning) = (Arc::clone(&self.running), Arc::clone(&self.beginning));
         // A task holds the permit, because the application may never poll this subscription again.
         tokio::spawn(async move {
-            let _permit = permits.acquire().await;
+            let _permit = running.acquire().await;
+            let place = beginning.acquire().await;
+            tokio::task::yield_now().await;
+            drop(place);
             let (turn, ended) = oneshot::channel();
             if grant.send(turn).is_ok() {
                 let _ = tokio::time::timeout(TURN_TIME, ended).await;
@@ -43,6 +52,8 @@ impl Turns {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use tokio::time::Instant;
 
     use super::*;
@@ -59,5 +70,28 @@ mod tests {
         assert_eq!(begun.elapsed(), Duration::ZERO);
         turns.take().await;
         assert_eq!(begun.elapsed(), TURN_TIME);
+    }
+
+    #[tokio::test]
+    async fn other_task_runs_after_a_few_turns_of_a_crowd() {
+        const CROWD: usize = 10_000;
+        let (turns, begun) = (Turns::default(), Arc::new(AtomicUsize::new(0)));
+        for _ in 0..CROWD {
+            let (turn, begun) = (turns.take(), Arc::clone(&begun));
+            tokio::spawn(async move {
+                let _turn = turn.await;
+                begun.fetch_add(1, Ordering::Relaxed);
+            });
+        }
+        let other = tokio::spawn(async move {
+            let mut before = 0;
+            while before < CROWD {
+                tokio::task::yield_now().await;
+                let now = begun.load(Ordering::Relaxed);
+                assert!(now - before <= 4 * BEGINNINGS_MAX, "{} turns began at once", now - before);
+                before = now;
+            }
+        });
+        other.await.unwrap();
     }
 }
