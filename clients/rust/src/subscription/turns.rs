@@ -15,6 +15,8 @@ const TURNS_MAX: usize = 1_024;
 const TURN_TIME: Duration = Duration::from_secs(3);
 /// So many turns begin before the runtime's other tasks run again.
 const BEGINNINGS_MAX: usize = 16;
+/// A task that yields waits for its own thread, which the application may block. After this time, another thread continues it.
+const YIELD_TIME: Duration = Duration::from_millis(250);
 
 /// The turns of one client, which go to the resumes in order.
 pub(crate) struct Turns {
@@ -38,8 +40,11 @@ impl Turns {
         // A task holds the permit, because the application may never poll this subscription again.
         tokio::spawn(async move {
             let _permit = running.acquire().await;
+            if grant.is_closed() {
+                return;
+            }
             let place = beginning.acquire().await;
-            tokio::task::yield_now().await;
+            let _ = tokio::time::timeout(YIELD_TIME, tokio::task::yield_now()).await;
             drop(place);
             let (turn, ended) = oneshot::channel();
             if grant.send(turn).is_ok() {
@@ -53,6 +58,7 @@ impl Turns {
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::mpsc;
 
     use tokio::time::Instant;
 
@@ -93,5 +99,30 @@ mod tests {
             }
         });
         other.await.unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn turns_begin_beside_a_blocked_thread() {
+        let block = |until: mpsc::Receiver<()>| async move { until.recv_timeout(Duration::from_secs(20)) };
+        let ((free_first, first), (free_second, second)) = (mpsc::channel(), mpsc::channel());
+        // While the first thread is blocked, all turns yield on the second one.
+        tokio::spawn(block(first));
+        let on_second = tokio::spawn(async move {
+            let turns = Turns::default();
+            let taken: Vec<_> = (0..BEGINNINGS_MAX).map(|_| turns.take()).collect();
+            let handler = tokio::spawn(async move {
+                free_first.send(()).unwrap();
+                block(second).await
+            });
+            // The latest task of a thread runs first, and that must not be the handler.
+            tokio::spawn(async {});
+            (taken, handler)
+        });
+        let (taken, handler) = on_second.await.unwrap();
+        for turn in taken {
+            assert!(turn.await.is_some());
+        }
+        free_second.send(()).unwrap();
+        handler.await.unwrap().unwrap();
     }
 }
