@@ -428,3 +428,8 @@ fn service_returns_after_tails_late_copies_and_second_accidents() {
 fn follower_catches_up_past_a_spared_hole_before_evicted_blocks() {
     assert_eq!(sim::run(&Options::of(960_007_846), How::default()).failure, None);
 }
+
+#[test]
+fn recovery_need_not_keep_a_copy_that_was_dropped_before_the_loss() {
+    assert_eq!(sim::run(&Options::of(994_003_076), How::default()).failure, None);
+}

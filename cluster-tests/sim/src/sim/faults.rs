@@ -372,7 +372,9 @@ impl World {
 
     fn set_copies(&mut self) {
         let [replicas, min_isr] = [(); 2].map(|()| self.nemesis.rng.pick(&[1, 2, 3]).unwrap());
-        self.metadata.set(Copies { replicas, min_isr: min_isr.min(replicas) });
+        let copies = Copies { replicas, min_isr: min_isr.min(replicas) };
+        self.say(|| format!("the operator asks for {copies:?}"));
+        self.metadata.set(copies);
         self.note_decisions();
     }
 

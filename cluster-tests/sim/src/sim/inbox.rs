@@ -71,6 +71,7 @@ impl World {
     /// Passes a newer cluster map to a worker's shard and router.
     fn take_map(&mut self, at: WorkerId, map: Arc<ClusterMap>) {
         self.say(|| format!("{at} takes map {}", map.version()));
+        self.forget_dropped_copies(at, &map);
         self.worker_mut(at).map = map.clone();
         self.act(at, |shard, out, _| shard.handle_map(&map, out));
         self.route(at, |router, now, out| router.handle_map(now, &map, out));

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use broky_proto::id::{Epoch, Lineage, Member, NodeId, Offset, VBucketId};
 use broky_proto::wire::{Fields, stored_messages};
+use broky_ring::map::ClusterMap;
 use broky_shard::{Recovered, Shard};
 use prost::Message as _;
 
@@ -25,6 +26,8 @@ pub(super) struct BestKept {
     adopted: BTreeMap<VBucketId, Epoch>,
     /// For each vbucket: the newest lineage that has committed a message.
     begun: BTreeMap<VBucketId, Lineage>,
+    /// For each vbucket: the lineage that began its latest series of recoveries.
+    first_after_loss: BTreeMap<VBucketId, Lineage>,
     /// The vbuckets whose new lineage has not committed a message yet.
     pub(super) recovering: BTreeSet<VBucketId>,
 }
@@ -62,6 +65,9 @@ impl World {
             self.checks.best_kept.copies.extend(last.map(|last| ((vbucket, at), (id, last + 1))));
         }
         let was_recovering = !self.checks.best_kept.recovering.insert(vbucket);
+        if !was_recovering {
+            self.checks.best_kept.first_after_loss.insert(vbucket, map.vbucket(vbucket).unwrap().lineage);
+        }
         self.describe_loss(vbucket, was_recovering);
     }
 
@@ -100,6 +106,18 @@ impl World {
         self.checks.best_kept.copies.retain(|(vbucket, node), (_, reach)| {
             let lineage = map.vbucket(*vbucket).unwrap().lineage;
             *node != at || !process.log(*vbucket).is_some_and(|log| log.lineage() < lineage && log.end().0 < *reach)
+        });
+    }
+
+    /// Forgets the copies that the cluster had dropped before their loss, when a late worker takes the map with that decision.
+    pub(in crate::sim) fn forget_dropped_copies(&mut self, at: WorkerId, taken: &ClusterMap) {
+        let Some(process) = self.nodes[at.node].process.as_ref() else { return };
+        let config = process.workers[usize::from(at.shard)].shard.config();
+        let BestKept { copies, first_after_loss, .. } = &mut self.checks.best_kept;
+        copies.retain(|(vbucket, node), (id, _)| {
+            let then = taken.vbucket(*vbucket).unwrap();
+            let is_before_loss = first_after_loss.get(vbucket).is_some_and(|first| then.lineage < *first);
+            !(*node == at.node && config.owns(*vbucket) && is_before_loss && !then.has_copy_at(*id))
         });
     }
 
