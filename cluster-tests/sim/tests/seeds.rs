@@ -433,3 +433,8 @@ fn follower_catches_up_past_a_spared_hole_before_evicted_blocks() {
 fn recovery_need_not_keep_a_copy_that_was_dropped_before_the_loss() {
     assert_eq!(sim::run(&Options::of(994_003_076), How::default()).failure, None);
 }
+
+#[test]
+fn expired_copy_may_wait_behind_relayed_messages() {
+    assert_eq!(sim::run(&Options::of(996_002_042), How::default()).failure, None);
+}

@@ -26,6 +26,8 @@ pub(super) struct Histories(BTreeMap<(usize, u64, u16), Seen>);
 struct Seen {
     evicted_messages: u64,
     cluster_ns: i64,
+    /// When the flooded vbucket was last relayed to this shard.
+    relayed_ns: Option<i64>,
     /// The committed offsets of each log, and the memory of its vbucket.
     logs: BTreeMap<VBucketId, (Range<Offset>, usize)>,
 }
@@ -86,7 +88,8 @@ impl World {
             return Ok(());
         }
         let key = (at.node, self.nodes[at.node].life, at.shard);
-        let now = Seen::of(&self.worker(at).shard, self.cluster_clock(at));
+        let mut now = Seen::of(&self.worker(at).shard, self.cluster_clock(at));
+        now.relayed_ns = now.relayed_ns.or_else(|| self.histories.0.get(&key)?.relayed_ns);
         let Some(before) = self.histories.0.insert(key, now) else { return Ok(()) };
         let now = &self.histories.0[&key];
         if now.evicted_messages == before.evicted_messages {
@@ -113,7 +116,9 @@ impl World {
                 return Err(("eviction order", format!("{loser}, beside a history of {largest} bytes")));
             }
             let expired = expired_bytes(shard, before.cluster_ns - NOTICE_NS);
-            if expired > memory_bytes / 3 {
+            // A vbucket loses its messages in the order of their arrival. So a copied log waits behind newer relayed messages.
+            let is_behind_relayed = now.relayed_ns.is_some_and(|ns| ns >= before.cluster_ns - NOTICE_NS);
+            if expired > memory_bytes / 3 && !is_behind_relayed {
                 return Err(("eviction order", format!("{loser}, beside {expired} expired bytes")));
             }
         }
@@ -128,7 +133,8 @@ impl Seen {
             let log = shard.log(vbucket)?;
             Some((vbucket, (log.start()..log.high_watermark(), holding.bytes())))
         });
-        Self { evicted_messages: shard.stats().evicted_messages, cluster_ns, logs: logs.collect() }
+        let relayed_ns = feed.view(FLOODED).is_relayed().then_some(cluster_ns);
+        Self { evicted_messages: shard.stats().evicted_messages, cluster_ns, relayed_ns, logs: logs.collect() }
     }
 
     fn largest_bytes(&self) -> usize {
