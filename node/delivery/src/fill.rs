@@ -16,10 +16,12 @@ use std::collections::{BTreeMap, VecDeque};
 use broky_proto::frame;
 use broky_proto::id::{Lineage, Offset, VBucketId};
 use broky_proto::v1;
+use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{Fields, Part, delivered_messages};
 use bytes::Bytes;
 use prost::Message as _;
 
+use crate::feed::vbucket_of;
 use crate::latest::{Latest, TAG_RETAINED};
 use crate::poll::{Content, Framed, Reader};
 
@@ -216,6 +218,42 @@ impl Filling {
 }
 
 impl Reader<'_> {
+    /// Lets another replica send the rest of a resumed reader's history, if this node has evicted its `gaps` early. Per vbucket,
+    /// `from` is the first unread offset. Returns false when the reader must get the gaps.
+    ///
+    /// The request has all vbuckets, because the node evicts the next ones while the reader waits.
+    pub(crate) fn fetch_unread_history(&mut self, from: &VBucketMap<Offset>, gaps: &[v1::Gap]) -> bool {
+        let Some(resuming) = self.subscription.resuming.as_deref().filter(|it| it.is_resumed) else { return false };
+        let is_early = |gap: &v1::Gap| {
+            Offset(gap.to) <= *resuming.history_ends.at(vbucket_of(gap))
+                && self.feed.is_evicted_early(vbucket_of(gap), (Lineage(gap.lineage), Offset(gap.from)))
+        };
+        if gaps.is_empty() || !gaps.iter().all(is_early) {
+            return false;
+        }
+        let (mut ranges, mut starts) = (Vec::new(), Vec::new());
+        for (vbucket, view) in self.feed.views().filter(|(vbucket, _)| self.interest.may_want_vbucket(*vbucket)) {
+            let first = resuming.start_of(vbucket).max(*from.at(vbucket));
+            let to = *resuming.history_ends.at(vbucket);
+            if first >= to {
+                continue;
+            }
+            // Only this node's feed orders the messages around a loss, or around a change of their source.
+            if first < view.seen().base || *resuming.since.at(vbucket) != view.since {
+                return false;
+            }
+            ranges.push((vbucket, Range { lineage: view.seen().lineage(), from: Some(first), to, is_latest: false }));
+            starts.push(view.cursor(vbucket, first));
+        }
+        let next = self.feed.at_or_after(resuming.opened_at);
+        self.feed.blocks.note_behind(next);
+        self.subscription.set_behind(next, 0);
+        self.subscription.search = None;
+        self.subscription.filling = Filling::new(&ranges, &starts, None);
+        self.fills.push((self.id, ranges));
+        true
+    }
+
     /// Returns the next frame that the reader needs before it reads the feed. A pending confirmation comes first, then
     /// the history from other nodes, then the retained values of this node.
     pub(crate) fn poll_fill(&mut self) -> Filled {

@@ -431,6 +431,10 @@ impl Reader<'_> {
     /// offsets as gaps. With [`OnSlow::Disconnect`], the subscription then ends.
     fn report_overtaken(&mut self, next: BlockSeq, from: &VBucketMap<Offset>) -> Poll<Framed> {
         let gaps = self.feed.gaps_since(next, from, self.interest, self.subscription.resuming.as_deref());
+        // A gap from another replica would not end the subscription.
+        if self.subscription.on_slow != OnSlow::Disconnect && self.fetch_unread_history(from, &gaps) {
+            return Poll::Pending;
+        }
         resume_overtaken(self.subscription, self.feed, self.interest);
         if gaps.is_empty() {
             return self.poll_feed();

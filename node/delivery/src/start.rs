@@ -105,7 +105,11 @@ impl Begin {
         for (vbucket, range) in &elsewhere {
             *here.at_mut(*vbucket) = range.to.max(*from.at(*vbucket));
         }
-        Ok(Self { gaps, from, elsewhere, ..Self::at(feed, here) })
+        let mut begin = Self { gaps, from, elsewhere, ..Self::at(feed, here) };
+        if let Some(resuming) = &mut begin.resuming {
+            resuming.is_resumed = true;
+        }
+        Ok(begin)
     }
 
     /// Starts the subscription at the offsets `from`. Fetches no older messages from other nodes.

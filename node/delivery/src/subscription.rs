@@ -60,7 +60,9 @@ pub(crate) struct Resuming {
     /// By vbucket: the offset at which the subscription ends, exclusive. `None` if the subscription has no end.
     pub(crate) to: Option<VBucketMap<Offset>>,
     /// The first block after the subscription was opened. All earlier blocks are its history.
-    opened_at: BlockSeq,
+    pub(crate) opened_at: BlockSeq,
+    /// Whether the subscription continues an earlier one. Then another replica can replace a history that is evicted early.
+    pub(crate) is_resumed: bool,
     /// By vbucket: the offset at which the blocks and gap notes from `opened_at` on continue.
     pub(crate) history_ends: VBucketMap<Offset>,
     /// By vbucket: the block at which this node began its current copy of the vbucket's log. The subscription ignores
@@ -88,7 +90,7 @@ impl Resuming {
     pub(crate) fn new(feed: &Feed, from: VBucketMap<Offset>, to: Option<VBucketMap<Offset>>, until: BlockSeq) -> Self {
         let since = feed.per_vbucket(|view| if view.is_relayed() { AWAITED } else { view.since });
         let history_ends = feed.per_vbucket(|view| view.seen().end());
-        Self { from, to, opened_at: feed.tail(), history_ends, since, until }
+        Self { from, to, opened_at: feed.tail(), is_resumed: false, history_ends, since, until }
     }
 
     pub(crate) fn start_of(&self, vbucket: VBucketId) -> Offset {

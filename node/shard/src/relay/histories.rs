@@ -242,6 +242,8 @@ impl Fetcher<'_> {
 
     /// Counts a heartbeat slot, and gives up the replicas for which readers have waited too long.
     pub(crate) fn watch_histories(&mut self, out: &mut Outbox) {
+        // A poll can cause a request, and an idle shard has no tick for seconds.
+        self.ask_for_histories(out);
         self.copied.count_pause(self.delivery);
         self.histories.waiting.retain(|(id, _)| self.delivery.filling(*id).is_some());
         let mut late = Vec::new();

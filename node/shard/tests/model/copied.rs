@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use broky_delivery::Poll;
+use broky_proto::data_v1::History;
 use broky_proto::id::Token;
 use broky_proto::v1::{self, ErrorCode, GapReason, start::Start};
 use broky_shard::{HistoryId, ReaderId};
@@ -28,7 +29,10 @@ fn after_copy() -> Pair {
 
 /// Resumes at the first offsets, at the follower. Returns the reasons of the gaps in the confirmation.
 fn resume(pair: &mut Pair) -> (ReaderId, Vec<GapReason>) {
-    let cursors = (0..4).map(|vbucket| v1::Cursor { vbucket, lineage: LINEAGE, epoch: 0, offset: BASE }).collect();
+    resume_at(pair, (0..4).map(|vbucket| v1::Cursor { vbucket, lineage: LINEAGE, epoch: 0, offset: BASE }).collect())
+}
+
+fn resume_at(pair: &mut Pair, cursors: Vec<v1::Cursor>) -> (ReaderId, Vec<GapReason>) {
     let resume = v1::Resume { cluster_id: CLUSTER.0.to_vec().into(), cursors, ..v1::Resume::default() };
     let start = Some(v1::Start { start: Some(Start::Resume(resume)) });
     let open = v1::Open { patterns: vec!["job".into()], start, ..v1::Open::default() };
@@ -104,4 +108,54 @@ fn node_asks_no_other_replica_once_its_log_is_replaced() {
     replace_logs(&mut pair, 2);
     assert_eq!(resume(&mut pair).1, [GapReason::Evicted]);
     assert!(pair.outs[1].histories.is_empty());
+}
+
+/// The offsets that a reader gets until it has to wait. Panics at a gap.
+fn read_on(pair: &mut Pair, id: ReaderId) -> Vec<u64> {
+    let mut offsets = Vec::new();
+    loop {
+        match poll(pair, id) {
+            Poll::Frame(frame) => {
+                let delivery = v1::Delivery::decode(&frame[5..]).unwrap();
+                assert_eq!(delivery.gaps, []);
+                offsets.extend(delivery.messages.iter().map(|message| message.offset));
+            }
+            Poll::Yield => {}
+            Poll::Pending => return offsets,
+            end @ (Poll::Done | Poll::Ended(_)) => panic!("the subscription has ended: {end:?}"),
+        }
+    }
+}
+
+/// Lets the leader answer the follower's only request for history.
+fn serve_history(pair: &mut Pair) {
+    let [(name, _, request)] = std::mem::take(&mut pair.outs[1].histories).try_into().unwrap();
+    let part = pair.leader.open_history(&History::decode(&request[5..]).unwrap(), &mut pair.outs[0]).unwrap();
+    loop {
+        match pair.leader.poll_subscription(&|| 0, part, &mut pair.outs[0]) {
+            Poll::Frame(frame) => pair.other.handle_history(name, frame.slice(5..), &mut pair.outs[1]),
+            Poll::Yield => {}
+            Poll::Done => return pair.other.handle_history_end(name, true, &mut pair.outs[1]),
+            end @ (Poll::Pending | Poll::Ended(_)) => panic!("the history is incomplete: {end:?}"),
+        }
+    }
+}
+
+#[test]
+fn resumed_reader_misses_nothing_when_the_node_evicts_its_copied_history() {
+    let mut pair = Pair::with_memories([4 * MEMORY_BYTES, MEMORY_BYTES]);
+    replace_logs(&mut pair, 2);
+    pair.add_follower();
+    let vbucket = pair.other.config().vbuckets.vbucket_of(Token::of(b"", b"job")).0.into();
+    let (id, gaps) = resume_at(&mut pair, vec![v1::Cursor { vbucket, lineage: LINEAGE, epoch: 0, offset: BASE + 48 }]);
+    assert_eq!((gaps, pair.outs[1].histories.len()), (vec![], 0));
+
+    let push = |pair: &mut Pair, count| (0..count).for_each(|_| _ = pair.push(vec![message("job", MEMORY_BYTES / 32)]));
+    push(&mut pair, 16);
+    assert!(matches!(pair.other.poll_subscription(&|| 0, id, &mut pair.outs[1]), Poll::Pending));
+    pair.other.handle_heartbeat(&mut pair.outs[1]);
+    assert_eq!(pair.outs[1].histories.len(), 1);
+    push(&mut pair, 4);
+    serve_history(&mut pair);
+    assert_eq!(read_on(&mut pair, id), Vec::from_iter(BASE + 48..BASE + 84));
 }
