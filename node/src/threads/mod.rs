@@ -7,6 +7,7 @@
 //! **Invariant:** a move changes only when work runs. Connections, shards and the order of posts stay with their worker.
 
 mod balance;
+mod busy;
 mod cell;
 mod socket;
 mod spin;
@@ -51,8 +52,6 @@ thread_local! {
     static THREAD: std::cell::Cell<Option<usize>> = const { std::cell::Cell::new(None) };
     /// The number of threads that the workers used at the start of this turn.
     static IN_USE: std::cell::Cell<usize> = const { std::cell::Cell::new(1) };
-    /// The length of all turns since this thread has looked for input.
-    static BUSY: std::cell::Cell<Duration> = const { std::cell::Cell::new(Duration::ZERO) };
     /// The reads and writes of sockets since the previous turn.
     static TURN: std::cell::Cell<Work> = const { std::cell::Cell::new(Work { time: Duration::ZERO, transfers: 0, bytes: 0 }) };
 }
@@ -162,8 +161,7 @@ impl Carried {
                 return self.move_on();
             }
             IN_USE.set(threads_in_use);
-            let Turn { ended: now, length, must_yield, is_interrupted } = self.tasks.turn(Instant::now);
-            BUSY.set(BUSY.get() + length);
+            let Turn { ended: now, length, busy_time, must_yield, is_interrupted } = self.tasks.turn(Instant::now);
             writes::note_turn(length);
             work = work.plus(TURN.take()).plus(Work { time: length, ..Work::default() });
             if now >= report_due {
@@ -176,11 +174,12 @@ impl Carried {
             if is_interrupted {
                 // Only write, and run the other workers. New input would get between the tasks that pass a message on, so
                 // producers would outrun consumers.
+                busy::end_at_next_look();
                 requeue().await;
-            } else if must_yield || BUSY.get() >= TURN_TIME {
-                // `BUSY` covers workers that post to each other, and so keep a thread busy with short turns.
+            } else if must_yield || busy_time >= TURN_TIME {
+                // The busy time covers workers that post to each other, and so keep a thread busy with short turns.
+                busy::end_at_next_look();
                 tokio::task::yield_now().await;
-                BUSY.take();
             }
         }
     }
@@ -242,7 +241,7 @@ impl Thread {
             .event_interval(TURNS_PER_POLL_MAX)
             .on_thread_park(move || idle.handle_idle())
             .on_thread_unpark(move || {
-                BUSY.take();
+                busy::end();
                 woken.handle_wake_up();
             })
             .build()?;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use super::Cell;
+use super::{Cell, busy};
 
 /// For example, a follower has shorter pauses when a producer sends each push as soon as the previous one is committed.
 const PAUSE_MAX: Duration = Duration::from_micros(100);
@@ -75,6 +75,7 @@ impl Spin {
                 std::thread::yield_now();
                 self.note_yield(yielded, Instant::now());
                 // Let the runtime look for new input without blocking.
+                busy::end_at_next_look();
                 tokio::task::yield_now().await;
             }
             self.note_pause(self.has_worked.load(Relaxed) && since.elapsed() < PREEMPTED);

@@ -18,6 +18,7 @@ use futures_util::future::BoxFuture;
 use slab::Slab;
 use tokio::task::coop::has_budget_remaining;
 
+use super::busy;
 use super::cell::lock;
 use super::turns::{TURN_TIME, Turns};
 
@@ -44,6 +45,8 @@ struct Polled {
 pub(super) struct Turn {
     pub(super) ended: Instant,
     pub(super) length: Duration,
+    /// The work of the thread since it has looked for input, with this turn.
+    pub(super) busy_time: Duration,
     /// Whether the thread must do its other work before this worker's next turn.
     pub(super) must_yield: bool,
     /// Whether only the time has kept further urgent tasks from running.
@@ -169,7 +172,8 @@ impl Tasks {
             (false, false) => self.owed.saturating_sub(length),
         };
         let mut queue = lock(&self.queue);
-        queue.turns.lengths.add(now, length);
+        let busy_time = busy::add(length);
+        queue.turns.lengths.add(now, busy_time);
         if is_urgent && let Some(since) = queue.ready_since {
             queue.turns.waits.add(now, begun.saturating_duration_since(since));
             queue.ready_since = (!queue.ready.is_empty()).then_some(now);
@@ -177,6 +181,7 @@ impl Tasks {
         Turn {
             ended: now,
             length,
+            busy_time,
             must_yield: now >= end || !self.deferred.is_empty() || !has_budget_remaining(),
             is_interrupted: is_urgent && now >= end && !queue.ready.is_empty() && has_budget_remaining(),
         }
@@ -332,6 +337,16 @@ mod tests {
         (0..100).for_each(|_| drop(endless(&tasks, &runs, 'u', |cx| cx.waker().wake_by_ref())));
         run_turns(&mut tasks, 6, TURN_TIME / 2);
         assert_eq!(*lock(&runs), "dudduudduudd");
+    }
+
+    #[test]
+    fn turns_without_a_look_for_input_are_reported_as_one() {
+        let mut tasks = Tasks::default();
+        endless(&tasks, &Arc::default(), 'u', |cx| cx.waker().wake_by_ref());
+        run_turns(&mut tasks, 3, TURN_TIME);
+        busy::end();
+        run_turns(&mut tasks, 2, TURN_TIME);
+        assert_eq!(lock(&tasks.queue).turns.lengths.all().longest(), 3 * TURN_TIME);
     }
 
     #[test]

@@ -18,6 +18,7 @@ pub(crate) const TURN_TIME: Duration = Duration::from_micros(100);
 /// The turns of one worker.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Turns {
+    /// At the end of each turn: the time for which the thread has worked without a look for input.
     pub(crate) lengths: Timings,
     /// The times for which urgent tasks were ready before their turn began.
     pub(crate) waits: Timings,

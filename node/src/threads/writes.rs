@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use broky_net::plain::Wire;
 
-use super::{TURN, TURN_TIME, Work};
+use super::{TURN, TURN_TIME, Work, busy};
 
 /// The kinds of writes, in their order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -85,8 +85,10 @@ pub(super) async fn keep_writing() {
         for wires in &mut taken {
             wires.drain(..).for_each(|wire| wire.flush());
         }
+        let time = begun.elapsed();
+        busy::add(time);
         // The number of threads follows this time.
-        TURN.set(TURN.get().plus(Work { time: begun.elapsed(), ..Work::default() }));
+        TURN.set(TURN.get().plus(Work { time, ..Work::default() }));
         Poll::Pending
     });
     // With tokio's budget, each socket after the 128th would seem full.

@@ -78,7 +78,7 @@ fn render_histogram(name: &str, help: &str, latencies: &Latencies) -> String {
 
 const PUSH_SECONDS: &str = "Time from a push request to its outcome, of one request in eight. Rising: look at \
                             broky_replication_uncommitted_messages and at the CPU.";
-const TURN_SECONDS: &str = "Time for which a node thread has run without reading new input. Its clients wait as long, \
+const TURN_SECONDS: &str = "Time for which a node thread has run without reading new input, at the end of each turn. Its clients wait as long, \
                             which broky_push_seconds does not show. Rising: look for large requests, and at the CPU.";
 const TURN_WAIT_SECONDS: &str =
     "Time for which urgent tasks have waited for their node thread. Rising: look at the CPU.";
