@@ -23,8 +23,6 @@ pub(crate) enum Chore {
     SendValues(SessionId),
     /// Free more retained values of discarded logs.
     FreeValues,
-    /// Evict more blocks ahead of need.
-    MakeRoom,
     /// Run a [step](broky_delivery::Delivery::step) of the subscriptions and relays.
     Delivery,
 }

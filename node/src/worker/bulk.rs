@@ -4,8 +4,6 @@
 //! node has *small traffic*, a stream passes bulk on in [steps](PushSteps). Each step is deferred, and waits until the shards have taken
 //! the previous one. It waits for no commit, so a distant follower does not slow it down.
 //!
-//! A step also waits while a shard is short of room. Otherwise a push would have to evict, and small pushes would wait for that.
-//!
 //! Without small traffic, steps would only lower the rate. Then only requests with retained values take this way, each as one step.
 
 use std::sync::Arc;
@@ -20,7 +18,6 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, oneshot};
 
-use super::requests::Pushes;
 use super::{ToWorker, Worker};
 use crate::threads::{give_way, spawn};
 
@@ -32,10 +29,6 @@ const BULK_WORK_MIN: usize = 256;
 /// The work of a step, for each [`STEP_PERIOD`] that it has waited. So a flood of small pushes cannot starve bulk.
 const STEP_WORK: usize = 512;
 const STEP_PERIOD: Duration = Duration::from_micros(500);
-/// Other traffic can keep a shard short of room. So after a wait of this length, the worker's bulk does not wait for a while.
-const ROOM_WAIT_MAX: Duration = Duration::from_millis(500);
-const ROOM_WAIT_PAUSE: Duration = Duration::from_secs(5);
-const ROOM_PERIOD: Duration = Duration::from_millis(1);
 /// After larger requests, so many small ones do not count. They may be only the ends of batches.
 const CALM_REQUESTS: u8 = 16;
 /// The node has small traffic for this long after a small request.
@@ -132,7 +125,6 @@ impl Worker {
             let mut waited = Duration::ZERO;
             let mut is_copied = true;
             while let Some(step) = steps.take(worker.step_work(waited)) {
-                worker.until_room().await;
                 let begun = Instant::now();
                 give_way().await;
                 let owners = worker.owners_of(&step);
@@ -145,20 +137,6 @@ impl Worker {
             }
             drop(guard);
         });
-    }
-
-    async fn until_room(&self) {
-        let begun = Instant::now();
-        let Pushes { small_traffic, waits_for_room_from, .. } = &self.pushes;
-        while self.shard.read().config().memory.is_short_of_room()
-            && small_traffic.is_present()
-            && waits_for_room_from.get() <= begun
-        {
-            tokio::time::sleep(ROOM_PERIOD).await;
-            if begun.elapsed() >= ROOM_WAIT_MAX {
-                waits_for_room_from.set(Instant::now() + ROOM_WAIT_PAUSE);
-            }
-        }
     }
 
     fn step_work(&self, waited: Duration) -> usize {

@@ -29,7 +29,6 @@ use crate::access::User;
 use crate::latency::Timer;
 use crate::process_memory::Reservation;
 use crate::shortages::Cause;
-use crate::threads::Cell;
 
 /// A request with messages that have no outcome yet.
 struct Request {
@@ -54,8 +53,6 @@ pub(crate) struct Pushes {
     /// Tracks and limits the total size of the requests that wait for an outcome from other shards or nodes.
     pub(crate) bytes: RequestBytes,
     pub(super) small_traffic: SmallTraffic,
-    /// Before this time, [bulk](super::bulk) does not wait for room.
-    pub(super) waits_for_room_from: Cell<Instant>,
     pub(super) timer: Timer,
 }
 
@@ -69,7 +66,6 @@ impl Pushes {
             requests: Arc::default(),
             bytes: config.in_transit.waiting.clone(),
             small_traffic: config.in_transit.small_traffic.clone(),
-            waits_for_room_from: Cell::new(Instant::now()),
             timer: Timer::default(),
         }
     }

@@ -4,14 +4,14 @@
 //! its account when its memory changes by a [`GRAIN_BYTES`], so no message causes a shared write. A reader can see a
 //! slightly outdated account.
 //!
-//! The node aims at a *target* below its limit. A shard that needs memory may take it from the
+//! With several shards, the node aims at a *target* below its limit. A shard that needs memory may take it from the
 //! reserve between the two, while the shard with the oldest blocks evicts them. So no shard waits for another one.
 
 pub(crate) mod census;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
 
 use thiserror::Error;
 
@@ -91,7 +91,6 @@ struct Account {
     /// 0 stands for `None`.
     oldest: AtomicU64,
     census: PublishedCensus,
-    is_short: AtomicBool,
 }
 
 /// When an arena was closed, by the clock of the node's [`Budget`]. The first stamp is 1.
@@ -293,25 +292,7 @@ impl Budget {
 
     /// The memory above which shards evict blocks. With several shards, an eighth of the limit is the reserve.
     pub(crate) fn target_bytes(&self) -> usize {
-        self.limit_bytes - if self.accounts.len() == 1 { self.headroom_bytes() } else { self.limit_bytes / 8 }
-    }
-
-    /// The last part of the reserve. It lasts while the shards make room in steps: for a new arena, and for the copies of an old one.
-    pub(crate) fn headroom_bytes(&self) -> usize {
-        3 * self.arena_bytes() * self.accounts.len().min(8)
-    }
-
-    /// Whether a shard makes room more slowly than new messages need it. Further ones would soon evict inside their push.
-    #[must_use]
-    pub fn is_short_of_room(&self) -> bool {
-        self.accounts.iter().any(|account| account.is_short.load(Relaxed))
-    }
-
-    pub(crate) fn publish_shortage(&self, shard: ShardId, is_short: bool) {
-        let Some(account) = self.accounts.get(usize::from(shard.0)) else { return };
-        if account.is_short.load(Relaxed) != is_short {
-            account.is_short.store(is_short, Relaxed);
-        }
+        if self.accounts.len() == 1 { self.limit_bytes } else { self.limit_bytes - self.limit_bytes / 8 }
     }
 
     /// The memory for the producers that one shard remembers.

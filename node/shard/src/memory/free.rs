@@ -6,10 +6,6 @@
 //!
 //! Sparing frees no memory, and the oldest blocks can all be spared. So the shard spares in small steps while it has a reserve.
 //! Without one, it spares a bounded amount, and then evicts from the largest spared histories.
-//!
-//! [`super::ahead`] decides when this work runs.
-
-use broky_delivery::Work;
 
 use super::order::{Evictor, Round, SPARING_PACE};
 use super::{Allocator, apart_bytes, cost};
@@ -18,7 +14,7 @@ use crate::config::ShardConfig;
 use crate::outbox::Outbox;
 use crate::post::Item;
 
-/// The most memory that one attempt spares when the node has no reserve.
+/// The most memory that one call spares when the node has no reserve.
 const URGENT_SPARING_BYTES_MAX: usize = 16 << 20;
 
 /// One call thins spared blocks of at most the size of so many arenas.
@@ -27,36 +23,29 @@ const THINNED_ARENAS_MAX: usize = 4;
 /// The fixed margin of the process covers the allocator's waste for values and groups of this size.
 const COVERED_BYTES: usize = 32 << 20;
 
-/// When a call of [`Allocator::evict`] pauses, although the node is above its goal.
-#[derive(Clone, Copy)]
-pub(super) enum Extent {
-    /// As soon as the rest can wait for the chore.
-    Due,
-    /// After the work of one step.
-    Step,
-    /// Never.
-    Whole,
-}
-
-/// The result of [`Allocator::evict`].
-pub(super) struct Evicted {
-    /// False when the node's limit is still exceeded, and this shard could not make the needed room either.
-    fits: bool,
-    pub(super) is_paused: bool,
-}
-
-/// The state of one attempt to reach the goal. It can take several steps.
-#[derive(Default, Debug)]
-pub(super) struct Attempt {
+/// The state of one call of [`Allocator::free`].
+#[derive(Default)]
+struct Attempt {
     spared_bytes: usize,
     /// The size of the spared blocks that the call has thinned. It copies their remaining messages.
     thinned_bytes: usize,
-    /// With this much memory in the shard, the attempt adds nothing to the memory of the node.
+    /// With this much memory in the shard, the call adds nothing to the memory of the node.
     neutral_bytes: usize,
     largest: Round,
 }
 
 impl Allocator<'_> {
+    /// Evicts blocks if the node's memory is full.
+    #[inline]
+    pub(crate) fn enforce_budget(&mut self, out: &mut Outbox) {
+        self.keep_census_fresh();
+        let ShardConfig { memory, shard, .. } = self.config;
+        if memory.sum_of_others(*shard).used_bytes + self.used_bytes() > self.goal_bytes() {
+            self.free(None, out);
+        }
+        self.memory.order.end_step();
+    }
+
     /// Call this regularly, so that the other shards know the histories of a quiet shard.
     pub(crate) fn renew_census(&mut self) {
         if self.memory.order.may_have_changed(self.config) {
@@ -64,97 +53,60 @@ impl Allocator<'_> {
         }
     }
 
-    /// Frees the unused arenas, and allows some sparing. Returns the size to which the spared blocks are to shrink: another shard may
-    /// have made room from its own blocks meanwhile, but these messages go first.
-    pub(super) fn begin_trim(&mut self) -> usize {
+    /// Frees memory at the request of another shard.
+    pub(crate) fn trim(&mut self, out: &mut Outbox) {
         self.memory.arenas.reclaim();
         while self.memory.arenas.release_spare(None) {}
-        self.publish_usage();
         self.take_census();
+        // The other shard may have made room from its own blocks meanwhile, but these messages go first.
         let arena_bytes = self.config.memory.arena_bytes();
-        self.memory.order.allowance_bytes = self.memory.order.allowance_bytes.max(2 * arena_bytes);
-        self.delivery.feed().spared_bytes().saturating_sub(arena_bytes)
-    }
-
-    /// Evicts spared messages that give way, down to `bytes_max`. Returns false when it has paused.
-    pub(super) fn evict_spared_to(&mut self, bytes_max: usize, extent: Extent, attempt: &mut Attempt) -> bool {
-        while self.delivery.feed().spared_bytes() > bytes_max && self.evict_spared(attempt) {
-            if self.must_pause(extent, true) {
-                return false;
-            }
-        }
-        true
+        let enough = self.delivery.feed().spared_bytes().saturating_sub(arena_bytes);
+        let mut attempt = Attempt::default();
+        while self.delivery.feed().spared_bytes() > enough && self.evict_spared(&mut attempt) {}
+        self.memory.order.allowance_bytes = 2 * arena_bytes;
+        self.free(None, out);
+        self.memory.order.end_step();
+        self.cut_holders(out);
     }
 
     /// Takes one step towards a lower ceiling. Returns whether another step is due.
     pub(crate) fn give_room(&mut self, out: &mut Outbox) -> bool {
         let before = self.memory.order.waste_bytes;
-        let spared_bytes_max = self.begin_trim();
-        self.evict_spared_to(spared_bytes_max, Extent::Whole, &mut Attempt::default());
-        let mut attempt = self.begin_attempt(None);
-        self.evict(None, Extent::Whole, &mut attempt, out);
-        self.memory.order.end_step();
-        self.cut_holders(out);
+        self.trim(out);
         self.memory.order.waste_bytes > before
     }
 
-    /// Evicts what cannot wait for the chore. If `need` is given, an arena for `need` more bytes has to fit as well.
+    /// Frees unused arenas, then evicts messages, until the node's memory fits its goal. If `need` is given, an arena
+    /// for `need` more bytes has to fit as well. Leaves the rest to other shards when their blocks are older.
     ///
     /// Returns false when the node's limit is still exceeded, and this shard could not make room for `need` either.
     pub(super) fn free(&mut self, need: Option<usize>, out: &mut Outbox) -> bool {
-        let mut attempt = self.begin_attempt(need);
-        self.evict(need, Extent::Due, &mut attempt, out).fits
-    }
-
-    pub(super) fn begin_attempt(&mut self, need: Option<usize>) -> Attempt {
         self.memory.arenas.reclaim();
+        let first_block = self.delivery.feed().oldest_recent();
         if self.memory.order.misses_flood(self.config) {
             self.take_census();
         }
-        let own_growth = need.map_or(0, |need| self.memory.arenas.growth_for(need));
-        Attempt { neutral_bytes: self.used_bytes().saturating_sub(own_growth), ..Attempt::default() }
-    }
-
-    /// Call this before each step of an attempt.
-    pub(super) fn begin_step(&mut self, attempt: &mut Attempt) {
-        self.memory.arenas.reclaim();
-        self.memory.order.work = Work::default();
-        attempt.thinned_bytes = 0;
-    }
-
-    /// Frees unused arenas, then evicts messages, until the node's memory fits its goal, with an arena for `need` more bytes.
-    /// Leaves the rest to other shards when their blocks are older.
-    pub(super) fn evict(
-        &mut self,
-        need: Option<usize>,
-        extent: Extent,
-        attempt: &mut Attempt,
-        out: &mut Outbox,
-    ) -> Evicted {
-        let first_block = self.delivery.feed().oldest_recent();
         let bytes_before = self.used_bytes();
-        let mut has_tried = false;
-        let (evicted, is_full) = loop {
+        let own_growth = need.map_or(0, |need| self.memory.arenas.growth_for(need));
+        let mut attempt = Attempt { neutral_bytes: bytes_before.saturating_sub(own_growth), ..Attempt::default() };
+        let mut was_full = false;
+        let (fits, is_full) = loop {
             self.publish_usage();
             self.keep_census_fresh();
+            let budget = &self.config.memory;
             let growth = need.map_or(0, |need| self.memory.arenas.growth_for(need));
-            let used = self.node_bytes() + growth;
+            let used = budget.sum_of_others(self.config.shard).used_bytes + self.used_bytes() + growth;
             if used <= self.goal_bytes() {
-                break (Evicted { fits: true, is_paused: false }, false);
+                break (true, false);
             }
-            let fits = self.fits(used);
-            if self.must_pause(extent, fits) {
-                break (Evicted { fits, is_paused: true }, false);
-            }
-            has_tried = true;
-            // Only a shard that makes the room needs the headroom. For the others, it is a part of the reserve.
-            let has_reserve = self.fits(used + self.config.memory.headroom_bytes()) || fits && !self.has_turn();
+            was_full = true;
+            let fits = used + self.memory.order.yielded_bytes <= budget.limit_bytes();
             let has_progress = self.memory.arenas.release_spare(need)
-                || self.evict_spared(attempt)
-                || if has_reserve { self.sweep_in_turn(attempt) } else { self.evict_urgently(attempt) };
+                || self.evict_spared(&mut attempt)
+                || if fits { self.sweep_in_turn(&mut attempt) } else { self.evict_urgently(&mut attempt) };
             if !has_progress {
                 let is_neutral = growth > 0 && self.used_bytes() + growth <= bytes_before;
-                break (Evicted { fits: fits || is_neutral, is_paused: false }, true);
+                break (fits || is_neutral, true);
             }
         };
         // Not for each block: this can visit all subscriptions, and one arena has thousands of small blocks.
@@ -162,30 +114,10 @@ impl Allocator<'_> {
             self.cut_holders(out);
         }
         // One request for each new arena is enough, and does not flood a stalled shard.
-        let is_last_step = !evicted.is_paused || matches!(extent, Extent::Due);
-        if has_tried && need.is_some() && is_last_step {
+        if was_full && need.is_some() {
             self.ask_to_trim(is_full, out);
         }
-        evicted
-    }
-
-    fn must_pause(&self, extent: Extent, fits: bool) -> bool {
-        match extent {
-            Extent::Due => fits && !self.owes_too_much(),
-            Extent::Step => self.memory.order.work.is_enough(),
-            Extent::Whole => false,
-        }
-    }
-
-    /// The memory of all shards.
-    #[inline]
-    pub(super) fn node_bytes(&self) -> usize {
-        self.config.memory.sum_of_others(self.config.shard).used_bytes + self.used_bytes()
-    }
-
-    /// Whether the node may use so much memory.
-    pub(super) fn fits(&self, bytes: usize) -> bool {
-        bytes + self.memory.order.yielded_bytes <= self.config.memory.limit_bytes()
+        fits
     }
 
     /// Asks the shards with unused arenas, or with spared messages that must go, to free them. With `needs_eviction`, also asks
@@ -205,16 +137,16 @@ impl Allocator<'_> {
     }
 
     /// The memory above which this shard sweeps. The reserve must last while the shard spares messages at its pace.
-    pub(super) fn goal_bytes(&self) -> usize {
+    fn goal_bytes(&self) -> usize {
         let budget = &self.config.memory;
         let to_spare = self.memory.order.own.to_spare;
         // A spared block is up to a quarter larger than the original.
         let reserve = to_spare / SPARING_PACE + to_spare / 4 + to_spare.min(2 * budget.arena_bytes());
-        let goal = budget.target_bytes().min(budget.limit_bytes().saturating_sub(budget.headroom_bytes() + reserve));
+        let goal = budget.target_bytes().min(budget.limit_bytes().saturating_sub(reserve));
         goal.saturating_sub(self.memory.order.waste_bytes)
     }
 
-    pub(super) fn keep_census_fresh(&mut self) {
+    fn keep_census_fresh(&mut self) {
         if self.memory.order.is_stale(self.config) {
             self.take_census();
         }
@@ -264,11 +196,8 @@ impl Allocator<'_> {
 
     /// Sweeps one block if this shard has the oldest arena, and may still spare.
     fn sweep_in_turn(&mut self, attempt: &mut Attempt) -> bool {
-        self.has_turn() && self.memory.order.allowance_bytes > 0 && self.sweep(attempt)
-    }
-
-    fn has_turn(&self) -> bool {
-        self.config.memory.is_among_oldest(self.memory.arenas.oldest_closed(), self.oldest_elsewhere())
+        let has_turn = self.config.memory.is_among_oldest(self.memory.arenas.oldest_closed(), self.oldest_elsewhere());
+        has_turn && self.memory.order.allowance_bytes > 0 && self.sweep(attempt)
     }
 
     /// The oldest arena of the other shards. A shard does not count if it would spare all its messages.
@@ -282,7 +211,7 @@ impl Allocator<'_> {
             .min()
     }
 
-    /// Takes one step while the node uses its headroom.
+    /// Takes one step while the node exceeds its limit.
     fn evict_urgently(&mut self, attempt: &mut Attempt) -> bool {
         if attempt.spared_bytes < URGENT_SPARING_BYTES_MAX && self.sweep(attempt) {
             return true;

@@ -4,13 +4,12 @@
 //! overhead of each block, the retained values, the consumer groups, and the remembered producers. Retained values may
 //! take a quarter of the budget, and producers an eighth. The records and backlogs of groups have a share of their own.
 //!
-//! [`free`] makes room when the memory is full, [`ahead`] decides when, and [`order`] decides which messages give way.
+//! [`free`] makes room when the memory is full, and [`order`] decides which messages give way.
 //!
 //! The transport of a stalled reader can still hold evicted blocks. Then the arenas of these blocks still count towards
 //! the budget. When such arenas exceed a quarter of the budget, the shards disconnect the readers that hold the oldest
 //! blocks.
 
-mod ahead;
 pub(crate) mod arena;
 mod free;
 mod order;
@@ -24,12 +23,10 @@ use broky_delivery::{ArenaId, Block, Delivery, Retained};
 use broky_proto::frame::{PREFIX_LEN, prefix};
 use bytes::{BufMut, Bytes, BytesMut};
 
-use self::ahead::{Ahead, OWED_ARENAS_MAX};
 use self::arena::Arenas;
 use self::order::Order;
 use self::producers::ProducerCounts;
 use crate::budget::{Budget, GroupUsage, Usage};
-use crate::chores::Chores;
 use crate::config::ShardConfig;
 use crate::ids::ShardId;
 use crate::logs::Logs;
@@ -57,7 +54,6 @@ pub(crate) struct Memory {
     apart_bytes: usize,
     received: Received,
     pub(crate) order: Order,
-    ahead: Ahead,
     pub(crate) producers: ProducerCounts,
     /// Whether uncommitted blocks may hold retained values.
     pub(crate) has_pending_values: bool,
@@ -84,7 +80,6 @@ impl Memory {
             apart_bytes: 0,
             received: Received::default(),
             order: Order::default(),
-            ahead: Ahead::default(),
             producers: ProducerCounts::new(config.vbuckets, &config.memory),
             has_pending_values: false,
             group_heap_bytes: 0,
@@ -97,8 +92,7 @@ impl Memory {
     pub(crate) fn count_block(&mut self, block: &Block, arena_bytes: usize) {
         self.overhead_bytes += cost(block);
         self.apart_bytes += apart_bytes(block);
-        self.order.note_block(block.framed.len() + block.overhead_bytes(), (OWED_ARENAS_MAX + 2) * arena_bytes);
-        self.ahead.note_block(block.framed.len());
+        self.order.note_block(block.framed.len() + block.overhead_bytes(), 2 * arena_bytes);
     }
 
     /// Bytes of this shard that count towards the node's budget.
@@ -192,7 +186,6 @@ pub(crate) struct Allocator<'a> {
     pub(crate) readers: &'a mut Readers,
     pub(crate) memory: &'a mut Memory,
     pub(crate) stats: &'a mut ShardStats,
-    pub(crate) chores: &'a mut Chores,
 }
 
 impl Allocator<'_> {
@@ -247,7 +240,7 @@ impl Allocator<'_> {
         }
         // The budget may still be exceeded, because stalled readers hold evicted blocks. The shard is already
         // disconnecting these readers, so accept the push instead of waiting.
-        let (arena, buffer) = self.open_arena(need, out);
+        let (arena, buffer) = self.open_arena(need);
         self.logs.writers.open(set).set_buffer(arena, buffer);
         Ok(())
     }
@@ -264,7 +257,7 @@ impl Allocator<'_> {
                 self.memory.close_arena(arena, &self.config.memory);
             }
             self.free(Some(need), out);
-            let (arena, buffer) = self.open_arena(need, out);
+            let (arena, buffer) = self.open_arena(need);
             self.memory.received = Received { arena: Some(arena), buffer };
         }
         let buffer = &mut self.memory.received.buffer;
@@ -275,10 +268,9 @@ impl Allocator<'_> {
         (arena, buffer.split().freeze())
     }
 
-    fn open_arena(&mut self, need: usize, out: &mut Outbox) -> (ArenaId, BytesMut) {
+    fn open_arena(&mut self, need: usize) -> (ArenaId, BytesMut) {
         let opened = self.memory.arenas.open(need);
         self.publish_usage();
-        self.prepare_next_arena(out);
         opened
     }
 

@@ -90,7 +90,6 @@ impl Shard {
             Some(Chore::AnswerPull(id, pull)) => self.poster().answer_pull(cluster_ns, id, pull, out),
             Some(Chore::SendValues(id)) => self.send_values(id, out),
             Some(Chore::FreeValues) => self.free_dropped_values(out),
-            Some(Chore::MakeRoom) => self.allocator().make_room(out),
             Some(Chore::Delivery) => {
                 self.delivery.step(&mut out.woken_parts);
                 self.allocator().count_interests(out);
