@@ -438,3 +438,8 @@ fn recovery_need_not_keep_a_copy_that_was_dropped_before_the_loss() {
 fn expired_copy_may_wait_behind_relayed_messages() {
     assert_eq!(sim::run(&Options::of(996_002_042), How::default()).failure, None);
 }
+
+#[test]
+fn eligible_follower_keeps_the_first_messages_of_a_lineage() {
+    assert_eq!(sim::run(&Options::of(998_000_019), How::default()).failure, None);
+}

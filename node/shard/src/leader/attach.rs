@@ -94,7 +94,8 @@ impl Leader<'_> {
             let attachment = replica.attachment(log);
             return Some(if attachment.next() > base { attachment } else { restart });
         };
-        match (copy.is_closed, is_counted) {
+        // A follower learns of commits late. So a possible leader can have acknowledged messages, although it knows of none.
+        match (copy.is_closed, may_lead) {
             (true, true) if self.has_older_content(vbucket) => None,
             (false, true) => Some(replica.attachment(log)),
             (false, false) if log.high_watermark > base => Some(replica.attachment(log)),
