@@ -94,11 +94,14 @@ impl Leader<'_> {
             let attachment = replica.attachment(log);
             return Some(if attachment.next() > base { attachment } else { restart });
         };
-        // A follower learns of commits late. So a possible leader can have acknowledged messages, although it knows of none.
-        match (copy.is_closed, may_lead) {
+        // A follower learns of commits late. So its messages of this lineage can be acknowledged, although it knows of no commit.
+        let is_electable = is_counted || assignment.eligible.contains(&member);
+        let shares_messages = matches!(replica.attachment(log), Attachment::Keep { to } if to > base);
+        match (copy.is_closed, is_counted) {
             (true, true) if self.has_older_content(vbucket) => None,
             (false, true) => Some(replica.attachment(log)),
             (false, false) if log.high_watermark > base => Some(replica.attachment(log)),
+            (true, _) | (false, false) if is_electable && shares_messages => Some(replica.attachment(log)),
             (true, _) | (false, false) => Some(replica.attachment_across(log, base)),
         }
     }
