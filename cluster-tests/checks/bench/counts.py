@@ -2,16 +2,17 @@
 
     scripts/bench/counts [--broky target/release/broky] [--shapes 1x1,1x7,3x7] [--works alone,burst] [--silent] [--profiles DIR]
 
-A shape is the number of nodes, and of workers in each. The row `nodes` has their sum. The client is `broky bench`, with its
-publishers and one subscriber, which reads at the leader of the first key. Each push is confirmed at once, unless with --silent.
+A shape is the number of nodes, and of workers in each. The row `nodes` has their sum. When one node leads all keys, the row `leader`
+has that node, and `follower` the mean of the others. The client is `broky bench`, with its publishers and one subscriber, which reads
+at the leader of the first key. Each push is confirmed at once, unless with --silent.
 
 | work  | load                                                                 |
 | alone | one publisher, which sends again when the subscriber has its message |
 | burst | 48 such publishers, each with its own connection and key             |
 
-All processes run under callgrind, which counts the instructions outside the kernel, the calls of the allocator, and the system
-calls. Readings of the clock do not count as system calls, because they are none without valgrind. `ss` counts the TCP segments
-that each side sends, with bare acknowledgements.
+All processes run under callgrind. It counts the instructions outside the kernel, the runs of the node workers' tasks, the calls of the
+allocator, the readings of clocks, and the system calls. Those readings are no system calls without valgrind, so they do not count as
+such. `ss` counts the TCP segments that each side sends, with bare acknowledgements.
 
 The counts depend less on the machine than times do. But valgrind slows the processes a lot. So timers weigh more than in a real run, no
 thread polls, and a node can spread its workers over threads where a real one would not.
@@ -33,10 +34,12 @@ from checks.bench.brokers import SHAPE, Broker
 from checks.bench.single import AT_LEADER, CONFIRM, clients
 from checks.script import need_binary, need_tool, plain_parser
 
-CALLGRIND = ("valgrind", "--tool=callgrind", "--quiet", "--collect-systime=yes", "--compress-strings=no", "--fair-sched=yes")
+CALLGRIND = ("valgrind", "--tool=callgrind", "--quiet", "--collect-systime=yes", "--compress-strings=no", "--fair-sched=yes",
+             "--instr-atstart=no")
 WORKS = {"alone": 1, "burst": 48}
-COLUMNS = ("instructions", "allocations", "system calls", "segments")
+COLUMNS = ("instructions", "tasks", "allocations", "clock readings", "system calls", "segments")
 ALLOCATOR = re.compile(r"mi_(malloc|zalloc|realloc)_aligned")
+TASK = re.compile(r"broky_node::threads::tasks::Tasks::run")
 CLOCK = re.compile(r"clock_gettime(@.*)?|.*::clock_gettime_via_syscall")
 WARMUP_MESSAGES = 1000
 PATIENCE_SECONDS = 180
@@ -46,7 +49,6 @@ PATIENCE_SECONDS = 180
 class Probe:
     """A process under callgrind."""
 
-    side: str
     pid: int
     profile: Path
     begun: float = 0
@@ -63,10 +65,10 @@ class Probe:
         counts = {**read_profile(Path(f"{self.profile}.1")), "segments": segments}
         return Counter({name: count / seconds for name, count in counts.items()})
 
-    def tell(self, command: str) -> float:
+    def tell(self, *command: str) -> float:
         """Returns the time at which it has sent the command."""
         sent = time.monotonic()
-        subprocess.run(["vgdb", f"--pid={self.pid}", command], check=True, capture_output=True, timeout=PATIENCE_SECONDS)
+        subprocess.run(["vgdb", f"--pid={self.pid}", *command], check=True, capture_output=True, timeout=PATIENCE_SECONDS)
         return sent
 
 
@@ -82,12 +84,12 @@ def main() -> None:
     options.broky = need_binary(options.broky)
     need_tool("valgrind")
     need_tool("ss", "iproute2")
-    print(f"{'shape':7}{'work':7}{'side':8}{''.join(f'{name:>14}' for name in COLUMNS)}", flush=True)
+    print(f"{'shape':7}{'work':7}{'side':9}{''.join(f'{name:>16}' for name in COLUMNS)}", flush=True)
     for shape in options.shapes:
         for work in options.works:
             for side, counts in measure(shape, work, options).items():
-                cells = [f"{counts[name]:14,.{0 if name == 'instructions' else 1}f}" for name in COLUMNS]
-                print(f"{shape:7}{work:7}{side:8}{''.join(cells)}", flush=True)
+                cells = [f"{counts[name]:16,.{0 if name == 'instructions' else 1}f}" for name in COLUMNS]
+                print(f"{shape:7}{work:7}{side:9}{''.join(cells)}", flush=True)
 
 
 def shapes_of(text: str) -> list[str]:
@@ -103,7 +105,7 @@ def works_of(text: str) -> list[str]:
 
 
 class SlowBroker(Broker):
-    """Under callgrind, three nodes can take more than a minute to become a cluster."""
+    """Under valgrind, three nodes take long to become a cluster."""
 
     def start(self, seconds: float = PATIENCE_SECONDS) -> None:
         super().start(seconds)
@@ -120,28 +122,40 @@ def measure(shape: str, work: str, options: argparse.Namespace) -> dict[str, dic
         lasting = ["--seconds", "3600", "--stall", str(PATIENCE_SECONDS)]
         client = broker.spawn([*callgrind(profiles["client"]), options.broky, "bench", *load, *lasting], stdout=DEVNULL)
 
-        def pushed() -> float:
+        def pushed() -> list[float]:
             assert client.poll() is None, f"the client has ended with {client.returncode}"
-            return sum(node.metric("broky_push_messages_total") for node in broker.nodes)
+            return [node.metric("broky_push_messages_total") for node in broker.nodes]
 
-        broker.wait_for("the load runs", lambda: pushed() >= WARMUP_MESSAGES, PATIENCE_SECONDS)
-        probes = [Probe("nodes", node.process.pid, profiles[node.name]) for node in broker.nodes]
-        probes.append(Probe("client", client.pid, profiles["client"]))
+        broker.wait_for("the load runs", lambda: sum(pushed()) > 0, PATIENCE_SECONDS)
+        probes = [Probe(node.process.pid, profiles[node.name]) for node in broker.nodes]
+        probes.append(Probe(client.pid, profiles["client"]))
+        for probe in probes:
+            probe.tell("instrumentation", "on")
+        warm = sum(pushed()) + WARMUP_MESSAGES
+        broker.wait_for("the load is warm", lambda: sum(pushed()) >= warm, PATIENCE_SECONDS)
         # The page of metrics costs a node much work, so it is read only while callgrind does not count.
         before, begun = pushed(), time.monotonic()
         for probe in probes:
             probe.begin()
         time.sleep(options.seconds)
-        sums = {probe.side: Counter[str]() for probe in probes}
-        for probe in probes:
-            sums[probe.side].update(probe.end())
-        rate = (pushed() - before) / (time.monotonic() - begun)
+        *of_nodes, of_client = [probe.end() for probe in probes]
+        stored = [now - then for now, then in zip(pushed(), before, strict=True)]
+        rate = sum(stored) / (time.monotonic() - begun)
         assert rate, "no message was pushed in the measured time"
         if options.profiles:
             options.profiles.mkdir(parents=True, exist_ok=True)
             for profile in profiles.values():
                 shutil.copy(f"{profile}.1", options.profiles / profile.name)
-    return {side: {name: counts[name] / rate for name in COLUMNS} for side, counts in sums.items()}
+    sides = {"nodes": shares(of_nodes, rate)}
+    followers = [counts for counts, messages in zip(of_nodes, stored, strict=True) if not messages]
+    if followers and len(followers) == len(of_nodes) - 1:
+        sides["leader"] = shares([of_nodes[stored.index(max(stored))]], rate)
+        sides["follower"] = shares(followers, rate * len(followers))
+    return {**sides, "client": shares([of_client], rate)}
+
+
+def shares(processes: list[Counter[str]], divisor: float) -> dict[str, float]:
+    return {name: sum(counts[name] for counts in processes) / divisor for name in COLUMNS}
 
 
 def callgrind(profile: Path) -> list[str]:
@@ -155,9 +169,10 @@ def read_profile(path: Path) -> dict[str, int]:
     calls = Counter[str]()
     for function, count in re.findall(r"^cfn=(.*)\ncalls=(\d+)", text, re.MULTILINE):
         calls[function] += int(count)
-    allocations, readings = (sum(calls[name] for name in calls if pattern.fullmatch(name)) for pattern in (ALLOCATOR, CLOCK))
+    tasks, allocations, readings = (sum(calls[name] for name in calls if it.fullmatch(name)) for it in (TASK, ALLOCATOR, CLOCK))
     assert allocations, f"{path} names no function of the allocator: count with a program that has its symbols"
-    return {"instructions": int(summary[1]), "allocations": allocations, "system calls": int(summary[2]) - readings}
+    counts = {"tasks": tasks, "allocations": allocations, "clock readings": readings}
+    return {"instructions": int(summary[1]), "system calls": int(summary[2]) - readings, **counts}
 
 
 def segments_of(pid: int) -> int:
