@@ -1,10 +1,10 @@
 //! Histograms of times: from a push request to its outcome, and of a worker's turns.
 
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use atomic_refcell::AtomicRefCell;
-
-use crate::threads::Cell;
 
 /// The inclusive upper limits of the histogram's buckets, in microseconds. One more bucket has no limit.
 const LIMITS_US: [u64; 15] = [
@@ -51,9 +51,16 @@ impl Timings {
         self.previous.merge(&self.current)
     }
 
+    #[inline]
     fn advance(&mut self, now: Instant) {
+        if self.until.is_none_or(|until| now >= until) {
+            self.begin_period(now);
+        }
+    }
+
+    #[cold]
+    fn begin_period(&mut self, now: Instant) {
         match self.until {
-            Some(until) if now < until => {}
             Some(until) if now < until + PERIOD => {
                 self.earlier = self.earlier.merge(&self.previous);
                 self.previous = std::mem::take(&mut self.current);
@@ -72,7 +79,9 @@ impl std::iter::Sum for Latencies {
 
 impl Latencies {
     fn add(&mut self, time: Duration) {
-        let class = LIMITS_US.partition_point(|limit| u128::from(*limit) < time.as_micros());
+        // Most times are in the first bucket.
+        let micros = time.as_secs().saturating_mul(1_000_000).saturating_add(time.subsec_micros().into());
+        let class = LIMITS_US.iter().take_while(|limit| **limit < micros).count();
         if let Some(count) = self.counts.get_mut(class) {
             *count += 1;
         }
@@ -119,15 +128,14 @@ impl Latencies {
 /// percent longer.
 #[derive(Default)]
 pub(crate) struct Timer {
-    requests: Cell<u32>,
+    requests: AtomicU32,
     timings: AtomicRefCell<Timings>,
 }
 
 impl Timer {
     /// Begins to time a request. `None` when this request is not timed.
     pub(crate) fn begin(&self) -> Option<Instant> {
-        let number = self.requests.get();
-        self.requests.set(number.wrapping_add(1));
+        let number = self.requests.fetch_add(1, Relaxed);
         number.is_multiple_of(TIMED_EVERY).then(Instant::now)
     }
 

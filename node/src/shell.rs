@@ -314,7 +314,7 @@ impl Shell {
             tracing::info!(workers = threads, cores = *CORES, "the node has more workers than cores");
         }
         let in_transit = InTransit::new(self.config.memory_bytes);
-        let (senders, receivers): (Vec<_>, Vec<_>) = shards.iter().map(|_| mpsc::unbounded_channel()).unzip();
+        let (senders, receivers): (Vec<_>, Vec<_>) = shards.iter().map(|_| crate::threads::mailbox::open()).unzip();
         let inboxes = self.inboxes.get_or_init(|| senders);
         let serving = Arc::new(AtomicUsize::new(inboxes.len()));
         let shared_links = SharedLinks::default();
@@ -345,7 +345,8 @@ impl Shell {
             let gateway = ClientPort::new(&self.config, self.standard.clone(), threads);
             crate::worker::run(Start { config: config(&shard), shard, out, gateway, inbox })
         });
-        let running = crate::threads::run(threads.into(), &self.config, mains);
+        let pace = crate::threads::Pace { always_moves: self.config.always_moves, busy_polls: self.config.busy_polls };
+        let running = crate::threads::run(threads.into(), pace, mains);
         *workers = Some(running.map_err(|source| StartError::System { what: "a worker thread", source })?);
         Ok(())
     }

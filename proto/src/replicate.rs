@@ -1,7 +1,7 @@
 //! The frames of replication between a leading shard and a follower.
 //!
-//! The leader sends a block's bytes directly from memory, without a copy or a new encoding. So [`encode_block`] returns
-//! only the frame's header. The receiver validates each frame once, in this module: it checks list lengths, vbucket
+//! The leader sends a block's bytes directly from memory, without a copy or a new encoding. So it encodes only the
+//! [`BlockHeader`]. The receiver validates each frame once, in this module: it checks list lengths, vbucket
 //! numbers and the checksum. This module does not check whether the offsets and epochs continue the follower's log. The
 //! follower does that when it appends the messages.
 
@@ -9,8 +9,9 @@ use bytes::Bytes;
 use prost::Message as _;
 use thiserror::Error;
 
-use crate::data_v1::{Replicated, ToFollower, ToLeader, to_follower, to_leader};
+use crate::data_v1::{Attach, Begin, Committed, Ping, Synced, ToFollower, ToLeader, to_follower, to_leader};
 use crate::id::{Epoch, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
+use crate::wire::{TAG_BLOCK, WireError, scan_block};
 
 /// The maximum length of a frame, in bytes. It must leave room for a header and the largest block. That is a block with
 /// the largest push request, or a block that helps a follower catch up.
@@ -36,6 +37,18 @@ pub enum PeerError {
         /// The checksum that the sender announced.
         announced: u32,
     },
+}
+
+impl From<WireError> for PeerError {
+    fn from(error: WireError) -> Self {
+        Self::Malformed(error.to_string())
+    }
+}
+
+impl From<prost::DecodeError> for PeerError {
+    fn from(error: prost::DecodeError) -> Self {
+        Self::Malformed(error.to_string())
+    }
 }
 
 /// Messages of one vbucket and one epoch in a replicated block.
@@ -67,8 +80,49 @@ pub struct ReplicatedOrigin {
     pub sequence: Sequence,
 }
 
-const TAG_BLOCK: u8 = 3 << 3 | 2;
-const TAG_MESSAGES: u8 = 15 << 3 | 2;
+/// Describes the messages of a replicated block.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct BlockHeader {
+    /// The offsets of the messages, grouped by vbucket and epoch.
+    pub runs: Vec<ReplicatedRun>,
+    /// The producers and sequences of the messages. The follower needs them to recognise retries.
+    pub origins: Vec<ReplicatedOrigin>,
+    /// Whether a key begins with `!system`.
+    pub has_system: bool,
+    /// Whether a message may have `retain`.
+    pub has_retained: bool,
+    /// Whether a message has a time to live.
+    pub has_ttl: bool,
+    /// Whether all messages are committed.
+    pub is_committed: bool,
+    /// CRC-32 of the messages.
+    pub crc32: u32,
+}
+
+/// A block as a follower receives it.
+#[derive(Clone, PartialEq, Default, Debug)]
+pub struct ReplicatedBlock {
+    /// The number of the frame.
+    pub seq: u64,
+    /// Describes `messages`. [`ReplicatedBlock::check`] has not compared them yet.
+    pub header: BlockHeader,
+    /// Commits of earlier blocks.
+    pub committed: Option<Committed>,
+    /// Encoded as in a `Delivery`.
+    pub messages: Bytes,
+}
+
+/// A decoded [`ToFollower`].
+#[derive(Clone, PartialEq, Debug)]
+#[expect(missing_docs, reason = "each variant is described at its type")]
+pub enum FromLeader {
+    Attach(Attach),
+    Begin(Begin),
+    Block(ReplicatedBlock),
+    Synced(Synced),
+    Committed(Committed),
+    Ping(Ping),
+}
 
 /// Encodes a frame to a follower, with its gRPC prefix.
 #[must_use]
@@ -82,21 +136,23 @@ pub fn encode_to_leader(frame: to_leader::Frame) -> Bytes {
     crate::frame::encode(&ToLeader { frame: Some(frame) })
 }
 
-/// Encodes the header of a block, with the gRPC prefix. `meta.messages` must be empty. The caller sends the block's
-/// `messages_len` bytes directly after the header.
-#[must_use]
-pub fn encode_block(meta: &Replicated, messages_len: usize) -> Bytes {
-    debug_assert!(meta.messages.is_empty(), "the messages are sent behind");
-    crate::frame::encode_head(TAG_BLOCK, meta, TAG_MESSAGES, messages_len)
-}
-
 /// Decodes a frame that a follower received.
 ///
 /// # Errors
 /// See [`PeerError`].
-pub fn decode_to_follower(bytes: Bytes) -> Result<to_follower::Frame, PeerError> {
-    let decoded = ToFollower::decode(bytes).map_err(|error| PeerError::Malformed(error.to_string()))?;
-    decoded.frame.ok_or_else(|| PeerError::Malformed("an empty frame".to_owned()))
+pub fn decode_to_follower(bytes: Bytes) -> Result<FromLeader, PeerError> {
+    if bytes.first() == Some(&TAG_BLOCK) {
+        return scan_block(&bytes).map(FromLeader::Block);
+    }
+    match ToFollower::decode(bytes)?.frame {
+        Some(to_follower::Frame::Attach(attach)) => Ok(FromLeader::Attach(attach)),
+        Some(to_follower::Frame::Begin(begin)) => Ok(FromLeader::Begin(begin)),
+        Some(to_follower::Frame::Synced(synced)) => Ok(FromLeader::Synced(synced)),
+        Some(to_follower::Frame::Committed(committed)) => Ok(FromLeader::Committed(committed)),
+        Some(to_follower::Frame::Ping(ping)) => Ok(FromLeader::Ping(ping)),
+        Some(to_follower::Frame::Block(_)) => Err(PeerError::Malformed("a block behind another field".to_owned())),
+        None => Err(PeerError::Malformed("an empty frame".to_owned())),
+    }
 }
 
 /// Decodes a frame that a leader received.
@@ -104,8 +160,7 @@ pub fn decode_to_follower(bytes: Bytes) -> Result<to_follower::Frame, PeerError>
 /// # Errors
 /// See [`PeerError`].
 pub fn decode_to_leader(bytes: Bytes) -> Result<to_leader::Frame, PeerError> {
-    let decoded = ToLeader::decode(bytes).map_err(|error| PeerError::Malformed(error.to_string()))?;
-    decoded.frame.ok_or_else(|| PeerError::Malformed("an empty frame".to_owned()))
+    ToLeader::decode(&bytes[..])?.frame.ok_or_else(|| PeerError::Malformed("an empty frame".to_owned()))
 }
 
 /// Checks a vbucket number from the wire.
@@ -117,155 +172,176 @@ pub fn vbucket(number: u32, vbuckets: VBucketCount) -> Result<VBucketId, PeerErr
     known.ok_or(PeerError::VBucket(number))
 }
 
-impl Replicated {
-    /// Records in the block's header which vbucket, epoch and offsets a range of its messages has. [`Self::runs`]
-    /// returns these ranges.
-    pub fn push_run(&mut self, run: ReplicatedRun) {
-        self.vbuckets.push(u32::from(run.vbucket.0));
-        self.leader_epochs.push(run.leader_epoch.0);
-        self.epochs.push(run.epoch.0);
-        self.firsts.push(run.first.0);
-        self.counts.push(run.count);
-    }
-
-    /// Records in the block's header which producer and sequence numbers a range of its messages has. [`Self::origins`]
-    /// returns these ranges.
-    pub fn push_origin(&mut self, origin: ReplicatedOrigin) {
-        self.origin_firsts.push(origin.first);
-        self.origin_counts.push(origin.count);
-        self.origin_producers.push(origin.producer.0);
-        self.origin_sequences.push(origin.sequence.0);
-    }
-
-    /// The offsets of the block's messages, grouped by vbucket and epoch.
+impl ReplicatedBlock {
+    /// Checks the messages against their checksum, and that each vbucket of the header exists.
     ///
     /// # Errors
-    /// When the parallel lists in the block's header have different lengths, or a vbucket does not exist.
-    pub fn runs(&self, vbuckets: VBucketCount) -> Result<Vec<ReplicatedRun>, PeerError> {
-        let len = self.vbuckets.len();
-        if [self.leader_epochs.len(), self.epochs.len(), self.firsts.len(), self.counts.len()] != [len; 4] {
-            return Err(PeerError::Lengths);
+    /// [`PeerError::Checksum`] or [`PeerError::VBucket`].
+    pub fn check(&self, vbuckets: VBucketCount) -> Result<(), PeerError> {
+        let (found, announced) = (crc32fast::hash(&self.messages), self.header.crc32);
+        if found != announced {
+            return Err(PeerError::Checksum { found, announced });
         }
-        let epochs = self.leader_epochs.iter().zip(&self.epochs);
-        let places = self.vbuckets.iter().zip(&self.firsts).zip(&self.counts);
-        places
-            .zip(epochs)
-            .map(|(((number, first), count), (leader_epoch, epoch))| {
-                Ok(ReplicatedRun {
-                    vbucket: vbucket(*number, vbuckets)?,
-                    leader_epoch: Epoch(*leader_epoch),
-                    epoch: Epoch(*epoch),
-                    first: Offset(*first),
-                    count: *count,
-                })
-            })
-            .collect()
-    }
-
-    /// The origins of the block's messages: their producers and sequences. Each origin covers consecutive messages of
-    /// one request.
-    ///
-    /// # Errors
-    /// When the lists have different lengths.
-    pub fn origins(&self) -> Result<Vec<ReplicatedOrigin>, PeerError> {
-        let len = self.origin_firsts.len();
-        if [self.origin_counts.len(), self.origin_producers.len(), self.origin_sequences.len()] != [len; 3] {
-            return Err(PeerError::Lengths);
-        }
-        let places = self.origin_firsts.iter().zip(&self.origin_counts);
-        let who = self.origin_producers.iter().zip(&self.origin_sequences);
-        let origin = |((first, count), (producer, sequence)): ((&u32, &u32), (&u64, &u64))| ReplicatedOrigin {
-            first: *first,
-            count: *count,
-            producer: ProducerId(*producer),
-            sequence: Sequence(*sequence),
-        };
-        Ok(places.zip(who).map(origin).collect())
-    }
-
-    /// Checks the messages against their checksum.
-    ///
-    /// # Errors
-    /// [`PeerError::Checksum`] when the checksum does not match.
-    pub fn check(&self) -> Result<(), PeerError> {
-        let (found, announced) = (crc32fast::hash(&self.messages), self.crc32);
-        if found == announced { Ok(()) } else { Err(PeerError::Checksum { found, announced }) }
+        self.header.runs.iter().try_for_each(|run| vbucket(run.vbucket.0.into(), vbuckets).map(drop))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::frame::Deframer;
+    use crate::data_v1::Replicated;
+    use crate::frame::{Deframer, PREFIX_LEN};
 
-    fn meta(runs: usize, messages: &[u8]) -> Replicated {
-        let mut meta = Replicated { seq: 7, crc32: crc32fast::hash(messages), ..Replicated::default() };
-        for number in 0..runs {
-            meta.push_run(ReplicatedRun {
-                vbucket: VBucketId(u16::try_from(number).unwrap()),
-                leader_epoch: Epoch(9),
-                epoch: Epoch(8),
-                first: Offset(number as u64 * 1_000_000),
-                count: 3,
-            });
-            meta.push_origin(ReplicatedOrigin {
-                first: 1,
-                count: 2,
-                producer: ProducerId(u64::MAX - number as u64),
-                sequence: Sequence(5),
-            });
+    /// Numbers with varints of each length.
+    fn number() -> impl Strategy<Value = u64> {
+        (any::<u64>(), 0..64).prop_map(|(number, shift)| number >> shift)
+    }
+
+    prop_compose! {
+        fn blocks()(
+            runs in vec((any::<u16>(), number(), number(), number(), any::<u32>()), 0..40),
+            origins in vec((any::<u32>(), 0_u32..300, number(), number()), 0..40),
+            [has_system, has_retained, has_ttl, is_committed] in any::<[bool; 4]>(),
+            seq in number(),
+            seqs in prop::option::of(vec(number(), 0..40)),
+            messages in vec(any::<u8>(), 0..5_000),
+        ) -> ReplicatedBlock {
+            let run = |(vbucket, leader_epoch, epoch, first, count)| ReplicatedRun {
+                vbucket: VBucketId(vbucket),
+                leader_epoch: Epoch(leader_epoch),
+                epoch: Epoch(epoch),
+                first: Offset(first),
+                count,
+            };
+            let origin = |(first, count, producer, sequence)| ReplicatedOrigin {
+                first,
+                count,
+                producer: ProducerId(producer),
+                sequence: Sequence(sequence),
+            };
+            let (runs, origins) = (runs.into_iter().map(run).collect(), origins.into_iter().map(origin).collect());
+            let crc32 = crc32fast::hash(&messages);
+            let header = BlockHeader { runs, origins, has_system, has_retained, has_ttl, is_committed, crc32 };
+            let committed = seqs.map(|seqs| Committed { seqs, ..Committed::default() });
+            ReplicatedBlock { seq, header, committed, messages: messages.into() }
         }
-        meta
+    }
+
+    /// The block in the generated type, with which releases up to 0.6.0 write and read it.
+    fn generated(block: &ReplicatedBlock) -> Replicated {
+        let BlockHeader { runs, origins, has_system, has_retained, has_ttl, is_committed, crc32 } =
+            block.header.clone();
+        Replicated {
+            seq: block.seq,
+            vbuckets: runs.iter().map(|run| run.vbucket.0.into()).collect(),
+            leader_epochs: runs.iter().map(|run| run.leader_epoch.0).collect(),
+            epochs: runs.iter().map(|run| run.epoch.0).collect(),
+            firsts: runs.iter().map(|run| run.first.0).collect(),
+            counts: runs.iter().map(|run| run.count).collect(),
+            origin_firsts: origins.iter().map(|origin| origin.first).collect(),
+            origin_counts: origins.iter().map(|origin| origin.count).collect(),
+            origin_producers: origins.iter().map(|origin| origin.producer.0).collect(),
+            origin_sequences: origins.iter().map(|origin| origin.sequence.0).collect(),
+            has_system,
+            is_committed,
+            committed: block.committed.clone(),
+            crc32,
+            messages: block.messages.clone(),
+            has_retained,
+            has_ttl,
+        }
+    }
+
+    fn encoded(block: Replicated) -> Bytes {
+        encode_to_follower(to_follower::Frame::Block(block.into())).slice(PREFIX_LEN..)
+    }
+
+    fn one_run() -> Replicated {
+        let (vbuckets, counts, numbers) = (vec![0], vec![1], vec![1]);
+        let (leader_epochs, epochs) = (numbers.clone(), numbers.clone());
+        Replicated { vbuckets, leader_epochs, epochs, firsts: numbers, counts, ..Replicated::default() }
+    }
+
+    fn checked(block: Replicated) -> Result<(), PeerError> {
+        let FromLeader::Block(block) = decode_to_follower(encoded(block))? else { panic!("no block") };
+        block.check(VBucketCount::DEFAULT)
     }
 
     proptest! {
         #[test]
-        fn block_behind_its_header_is_the_encoded_frame(runs in 0_usize..40, messages in prop::collection::vec(any::<u8>(), 0..5_000)) {
-            let meta = meta(runs, &messages);
-            let mut sent = encode_block(&meta, messages.len()).to_vec();
-            sent.extend_from_slice(&messages);
+        fn block_is_written_and_read_as_by_generated_code(block in blocks()) {
+            let head = block.header.encode().frame(block.seq, block.committed.as_ref(), block.messages.len());
             let mut deframer = Deframer::new(FRAME_BYTES_MAX);
-            deframer.push(sent.into());
+            deframer.push([head, block.messages.clone()].concat().into());
             let received = deframer.next_message().unwrap().unwrap();
-            let to_follower::Frame::Block(block) = decode_to_follower(received).unwrap() else { panic!("no block") };
-            block.check().unwrap();
-            prop_assert_eq!(&*block, &Replicated { messages: messages.into(), ..meta.clone() });
-            prop_assert_eq!(block.runs(VBucketCount::DEFAULT).unwrap().len(), runs);
-            prop_assert_eq!(block.origins().unwrap().len(), runs);
+            let expected = to_follower::Frame::Block(generated(&block).into());
+            prop_assert_eq!(ToFollower::decode(received.clone()).unwrap().frame, Some(expected));
+            for frame in [received, encoded(generated(&block))] {
+                prop_assert_eq!(decode_to_follower(frame), Ok(FromLeader::Block(block.clone())));
+            }
         }
 
         #[test]
-        fn garbage_is_an_error_or_a_frame(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = decode_to_leader(bytes.clone().into());
-            if let Ok(to_follower::Frame::Block(block)) = decode_to_follower(bytes.into()) {
-                let _ = (block.runs(VBucketCount::DEFAULT), block.origins(), block.check());
+        fn damaged_block_is_refused_or_read_as_by_generated_code(
+            block in blocks(),
+            at in 0_usize..300,
+            byte: u8,
+        ) {
+            let mut frame = encoded(generated(&block)).to_vec();
+            let at = at % frame.len();
+            frame[at] = byte;
+            if let Ok(FromLeader::Block(block)) = decode_to_follower(frame.clone().into()) {
+                let expected = to_follower::Frame::Block(generated(&block).into());
+                prop_assert_eq!(ToFollower::decode(&*frame).unwrap().frame, Some(expected));
             }
         }
+
+        #[test]
+        fn garbage_is_an_error_or_a_frame(bytes in vec(any::<u8>(), 0..200)) {
+            let _ = decode_to_leader(bytes.clone().into());
+            let _ = decode_to_follower(bytes.into());
+        }
+    }
+
+    #[test]
+    fn fields_of_a_later_version_are_skipped() {
+        let unknown = [0xa0, 0x01, 7];
+        let fields = [&one_run().encode_to_vec()[..], &unknown].concat();
+        let frame = [&[TAG_BLOCK, u8::try_from(fields.len()).unwrap()][..], &fields, &unknown].concat();
+        assert_eq!(decode_to_follower(frame.into()).unwrap(), decode_to_follower(encoded(one_run())).unwrap());
     }
 
     #[test]
     fn flipped_bit_in_the_messages_is_found() {
         let messages = vec![7_u8; 300];
-        let mut block = meta(1, &messages);
         for bit in 0..messages.len() * 8 {
             let mut flipped = messages.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            block.messages = flipped.into();
-            assert!(matches!(block.check(), Err(PeerError::Checksum { .. })));
+            let block = Replicated { crc32: crc32fast::hash(&messages), messages: flipped.into(), ..one_run() };
+            assert!(matches!(checked(block), Err(PeerError::Checksum { .. })));
         }
     }
 
     #[test]
     fn lists_that_do_not_fit_are_refused() {
-        let mut block = meta(2, b"");
-        block.counts.pop();
-        assert_eq!(block.runs(VBucketCount::DEFAULT), Err(PeerError::Lengths));
-        block.origin_counts.push(1);
-        assert_eq!(block.origins(), Err(PeerError::Lengths));
-        let mut block = meta(1, b"");
-        block.vbuckets = vec![1024];
-        assert_eq!(block.runs(VBucketCount::DEFAULT), Err(PeerError::VBucket(1024)));
+        assert_eq!(checked(one_run()), Ok(()));
+        let faults: [fn(&mut Replicated); 5] = [
+            |block| block.counts.clear(),
+            |block| block.vbuckets.clear(),
+            |block| block.firsts.push(1),
+            |block| block.origin_counts.push(1),
+            |block| block.origin_producers.push(1),
+        ];
+        for damage in faults {
+            let mut block = one_run();
+            damage(&mut block);
+            assert_eq!(checked(block), Err(PeerError::Lengths));
+        }
+        for number in [1024, 1 << 16] {
+            assert_eq!(checked(Replicated { vbuckets: vec![number], ..one_run() }), Err(PeerError::VBucket(number)));
+        }
     }
 }

@@ -1,16 +1,12 @@
 //! Frames between nodes: when a decoded frame is encoded and decoded again, the result is the same.
-//!
-//! A decoded block's lists of runs and origins may be invalid, and reading them must not panic.
 
 #![no_main]
 
-use broky_proto::data_v1::{Replicated, to_follower};
+use broky_proto::data_v1::to_follower::Frame;
 use broky_proto::forward;
 use broky_proto::frame::{self, PREFIX_LEN};
 use broky_proto::id::VBucketCount;
-use broky_proto::replicate::{
-    decode_to_follower, decode_to_leader, encode_block, encode_to_follower, encode_to_leader,
-};
+use broky_proto::replicate::{FromLeader, decode_to_follower, decode_to_leader, encode_to_follower, encode_to_leader};
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 
@@ -20,10 +16,7 @@ fuzz_target!(|data: &[u8]| {
         assert_eq!(decode_to_leader(message(&encode_to_leader(told.clone()))), Ok(told));
     }
     if let Ok(told) = decode_to_follower(bytes.clone()) {
-        if let to_follower::Frame::Block(block) = &told {
-            check_block(block);
-        }
-        assert_eq!(decode_to_follower(message(&encode_to_follower(told.clone()))), Ok(told));
+        assert_eq!(decode_to_follower(message(&encode_again(told.clone()))), Ok(told));
     }
     if let Ok(outcome) = forward::decode_outcome(bytes.clone()) {
         assert_eq!(forward::decode_outcome(message(&frame::encode(&outcome))), Ok(outcome));
@@ -36,27 +29,19 @@ fn message(framed: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&framed[PREFIX_LEN..])
 }
 
-/// Encodes the block again from its runs and origins, as a leader does. The result must decode to the same block.
-fn check_block(block: &Replicated) {
-    let (runs, origins) = (block.runs(VBucketCount::DEFAULT), block.origins());
-    let announced = crc32fast::hash(&block.messages);
-    assert_eq!(block.check().is_ok(), block.crc32 == announced);
-    let (Ok(runs), Ok(origins)) = (runs, origins) else { return };
-    let mut meta = Replicated { messages: Bytes::new(), ..block.clone() };
-    for list in [&mut meta.leader_epochs, &mut meta.epochs, &mut meta.firsts] {
-        list.clear();
-    }
-    for list in [&mut meta.origin_producers, &mut meta.origin_sequences] {
-        list.clear();
-    }
-    for list in [&mut meta.vbuckets, &mut meta.counts, &mut meta.origin_firsts, &mut meta.origin_counts] {
-        list.clear();
-    }
-    runs.into_iter().for_each(|run| meta.push_run(run));
-    origins.into_iter().for_each(|origin| meta.push_origin(origin));
-    let mut sent = encode_block(&meta, block.messages.len()).to_vec();
-    sent.extend_from_slice(&block.messages);
-    assert_eq!(decode_to_follower(message(&sent)), Ok(to_follower::Frame::Block(Box::new(block.clone()))));
+fn encode_again(told: FromLeader) -> Bytes {
+    encode_to_follower(match told {
+        FromLeader::Attach(attach) => Frame::Attach(attach),
+        FromLeader::Begin(begin) => Frame::Begin(begin),
+        FromLeader::Synced(synced) => Frame::Synced(synced),
+        FromLeader::Committed(committed) => Frame::Committed(committed),
+        FromLeader::Ping(ping) => Frame::Ping(ping),
+        FromLeader::Block(block) => {
+            let _ = block.check(VBucketCount::DEFAULT);
+            let head = block.header.encode().frame(block.seq, block.committed.as_ref(), block.messages.len());
+            return [head, block.messages].concat().into();
+        }
+    })
 }
 
 fn check_forward(bytes: Bytes) {

@@ -218,7 +218,8 @@ impl Blocks {
         }
     }
 
-    pub(crate) fn push(&mut self, kind: Kind, block: Block, matches: Matches) {
+    /// Returns older matches that the feed has forgotten for these.
+    pub(crate) fn push(&mut self, kind: Kind, block: Block, matches: Matches) -> Option<Matches> {
         let seq = self.tail();
         self.bytes_total += block.framed.len() as u64;
         self.stretch_bytes += block.framed.len();
@@ -233,7 +234,7 @@ impl Blocks {
         if kind != Kind::Log {
             self.note_stale();
         }
-        self.forget_matches(seq);
+        self.forget_matches(seq)
     }
 
     /// Adds a gap note. Readers that reach the note receive these gaps.
@@ -289,16 +290,18 @@ impl Blocks {
 
     /// Drops cached match results, oldest block first, until the cache is within [`MATCHED_BLOCKS_MAX`] and
     /// [`GATHERED_BYTES_MAX`]. Always keeps the results of the block `newest`.
-    fn forget_matches(&mut self, newest: BlockSeq) {
+    fn forget_matches(&mut self, newest: BlockSeq) -> Option<Matches> {
+        let mut forgotten = None;
         self.matches_floor = self.matches_floor.max(self.oldest_recent);
         while self.matches_floor < newest
             && (self.gathered_bytes > GATHERED_BYTES_MAX || newest.0 - self.matches_floor.0 >= MATCHED_BLOCKS_MAX)
         {
             let floor = self.matches_floor;
-            let forgotten = self.slot_mut(floor).and_then(|slot| slot.matches.take());
-            self.gathered_bytes -= forgotten.map_or(0, |matches| matches.gathered_bytes());
+            forgotten = self.slot_mut(floor).and_then(|slot| slot.matches.take());
+            self.gathered_bytes -= forgotten.as_ref().map_or(0, Matches::gathered_bytes);
             self.matches_floor = floor.next();
         }
+        forgotten
     }
 
     /// Removes a spared entry, or the oldest recent one.

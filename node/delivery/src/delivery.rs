@@ -199,7 +199,9 @@ impl Delivery {
         let needs_news = !self.sources.has_news && !self.sources.is_empty() && kind != Kind::Hidden;
         self.sources.has_news |= needs_news && has_news(&block);
         self.turnover_bytes += turnover_bytes(&block);
-        self.feed.push(kind, block, matches);
+        if let Some(forgotten) = self.feed.push(kind, block, matches) {
+            self.matcher.recycle(forgotten);
+        }
         if kind == Kind::Hidden {
             self.begin_waiting(wake);
         }

@@ -191,14 +191,14 @@ impl Feed {
     }
 
     /// Appends a block to the feed, and records which offsets the block holds.
-    pub(crate) fn push(&mut self, kind: Kind, block: Block, matches: Matches) {
+    pub(crate) fn push(&mut self, kind: Kind, block: Block, matches: Matches) -> Option<Matches> {
         let target = &mut self.blocks;
         for run in block.runs.iter() {
             self.live.note_change(run.vbucket);
             self.views.at_mut(run.vbucket).append(kind, run, target.tail(), target.stretch);
         }
         for_each_portion(kind, &block, |vbucket, portion| self.holdings.at_mut(vbucket).add(portion, target.stretch));
-        target.push(kind, block, matches);
+        target.push(kind, block, matches)
     }
 
     /// Returns a cursor (the next offset to read) for each vbucket that can hold messages for an interest. `at`

@@ -214,8 +214,8 @@ impl Interest {
     }
 
     /// Removes and returns the readers that have read the whole feed.
-    pub(crate) fn take_live(&mut self) -> Vec<SubscriptionId> {
-        std::mem::take(&mut self.live)
+    pub(crate) fn take_live(&mut self) -> impl Iterator<Item = SubscriptionId> {
+        self.live.drain(..)
     }
 
     /// Whether this interest wants every message except those with system keys.

@@ -171,15 +171,28 @@ pub(crate) fn frame_pieces(block: &Block, pieces: &[Piece]) -> Bytes {
     out.freeze()
 }
 
+const SPARE_ITEMS_MAX: usize = 4;
+
 /// Matches blocks with interests. It keeps its buffers, so that a block needs few allocations.
 #[derive(Debug, Default)]
 pub(crate) struct Matcher {
     /// Pairs of an interest and the index of a message that it wants, in the order of the messages.
     hits: Vec<(InterestId, u32)>,
     found: Vec<InterestId>,
+    /// Empty lists for the next result.
+    spare: Matches,
 }
 
 impl Matcher {
+    /// Reuses the lists of a result that the feed has forgotten, if they are short.
+    pub(crate) fn recycle(&mut self, mut used: Matches) {
+        if used.matched.capacity() <= SPARE_ITEMS_MAX && used.pieces.capacity() <= SPARE_ITEMS_MAX {
+            used.matched.clear();
+            used.pieces.clear();
+            self.spare = Matches { gathered_bytes: 0, ..used };
+        }
+    }
+
     pub(crate) fn match_block(&mut self, interests: &Interests, block: &Block, entries: &[Entry]) -> Matches {
         self.hits.clear();
         if interests.needs_entries(block) {
@@ -224,7 +237,7 @@ impl Matcher {
 
     /// Groups the pairs in `hits` by interest. The messages of each interest stay in order.
     fn collect(&mut self, entries: &[Entry]) -> Matches {
-        let mut matches = Matches::default();
+        let mut matches = std::mem::take(&mut self.spare);
         if self.hits.is_empty() {
             return matches;
         }

@@ -149,7 +149,7 @@ impl Reader<'_> {
         if let Some(frame) = self.cursors() {
             return Poll::Frame(Framed::copied(frame, Content::Cursors, 0));
         }
-        match self.poll_fill() {
+        match if self.subscription.filling.is_some() { self.poll_fill() } else { Filled::Done } {
             Filled::Frame(frame) => return Poll::Frame(frame),
             Filled::Waits => return Poll::Pending,
             Filled::Yield => return Poll::Yield,
@@ -169,15 +169,19 @@ impl Reader<'_> {
     }
 
     /// The reader's cursors, when they are due.
+    #[inline]
     fn cursors(&mut self) -> Option<Bytes> {
+        if self.subscription.heartbeats.is_due { self.due_cursors() } else { None }
+    }
+
+    #[inline(never)]
+    fn due_cursors(&mut self) -> Option<Bytes> {
         let subscription = &mut *self.subscription;
         // Omit the cursors unless the reader is exactly at the end of the readable messages. The cursors name that end,
         // and the client resumes from them. After a reconnect, a reader that is behind would skip messages. A reader
         // that has already read further at another node would get duplicates.
-        let is_due = subscription.heartbeats.is_due;
         subscription.heartbeats.is_due &= subscription.is_source || subscription.heartbeats.has_asked;
-        if !is_due
-            || !(subscription.is_live() || subscription.client != 0 && Bug::EarlyCheckpoint.is_planted())
+        if !(subscription.is_live() || subscription.client != 0 && Bug::EarlyCheckpoint.is_planted())
             || subscription.is_done
             || subscription.resuming.is_some()
             || subscription.filling.is_some()

@@ -121,7 +121,12 @@ impl Readers {
     }
 
     /// Wakes the readers in `live`, which were waiting at the end of the feed. They continue at the new block `next`.
-    pub(crate) fn leave_live(&mut self, live: Vec<SubscriptionId>, next: BlockSeq, wake: &mut Vec<SubscriptionId>) {
+    pub(crate) fn leave_live(
+        &mut self,
+        live: impl IntoIterator<Item = SubscriptionId>,
+        next: BlockSeq,
+        wake: &mut Vec<SubscriptionId>,
+    ) {
         for id in live {
             if let Some(subscription) = self.get_mut(id) {
                 subscription.set_behind(next, 0);
@@ -198,7 +203,7 @@ mod tests {
             let mut readers = Readers::default();
             let mut open = |position| readers.insert(Subscription { position, ..Subscription::default() });
             open(Position::Behind { next: BlockSeq(9), skip: 0 });
-            let mut live = (0..count).map(|at| open(Position::Live { at })).collect();
+            let mut live: Vec<_> = (0..count).map(|at| open(Position::Live { at })).collect();
             for oldest in 0..=10 {
                 let mut visits = 0;
                 readers.visit_lagging(BlockSeq(oldest)..BlockSeq(oldest + 10), |_| visits += 1);

@@ -73,23 +73,20 @@ impl<Ticket: Copy + Eq> Writer<Ticket> {
 
     /// Queues records in new requests. A request has at most `bytes_max`, unless it has only one record.
     pub fn add(&mut self, records: impl IntoIterator<Item = Message>, bytes_max: usize) {
-        let mut encoded = Vec::new();
-        let mut bytes = 0;
-        let mut count = 0;
-        for record in records {
-            let record_bytes = record.encoded_len();
-            if count > 0 && bytes + record_bytes > bytes_max {
-                self.requests.push_back(Request { records: std::mem::take(&mut encoded).into(), count });
-                bytes = 0;
-                count = 0;
+        let mut records = records.into_iter().map(|record| (record.encoded_len(), record)).peekable();
+        while let Some(first) = records.next() {
+            let mut bytes = first.0;
+            let mut request = vec![first];
+            while let Some(next) = records.next_if(|(len, _)| bytes + len <= bytes_max) {
+                bytes += next.0;
+                request.push(next);
             }
-            encoded.reserve(record_bytes + 1 + prost::length_delimiter_len(record_bytes));
-            prost::encoding::message::encode(MESSAGES_FIELD, &record, &mut encoded);
-            bytes += record_bytes;
-            count += 1;
-        }
-        if count > 0 {
-            self.requests.push_back(Request { records: encoded.into(), count });
+            let heads: usize = request.iter().map(|(len, _)| 1 + prost::length_delimiter_len(*len)).sum();
+            let mut encoded = Vec::with_capacity(bytes + heads);
+            for (_, record) in &request {
+                prost::encoding::message::encode(MESSAGES_FIELD, record, &mut encoded);
+            }
+            self.requests.push_back(Request { records: encoded.into(), count: request.len() as u64 });
         }
     }
 

@@ -23,6 +23,8 @@ pub(crate) enum Chore {
     SendValues(SessionId),
     /// Free more retained values of discarded logs.
     FreeValues,
+    /// Go on with an eviction.
+    MakeRoom,
     /// Run a [step](broky_delivery::Delivery::step) of the subscriptions and relays.
     Delivery,
 }

@@ -78,6 +78,13 @@ pub struct Outbox {
 }
 
 impl Outbox {
+    /// Whether there are messages for other workers.
+    #[inline]
+    #[must_use]
+    pub fn has_posts(&self) -> bool {
+        !self.posts.is_empty()
+    }
+
     /// Whether there is nothing to carry out.
     #[inline]
     #[must_use]
@@ -152,7 +159,10 @@ pub struct Proposals {
 }
 
 impl Proposals {
-    fn is_empty(&self) -> bool {
+    /// Whether there is no proposal.
+    #[inline]
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
         let Self { isr_changes, resign, extend, undrain } = self;
         isr_changes.is_empty() && resign.is_empty() && extend.is_empty() && undrain.is_empty()
     }

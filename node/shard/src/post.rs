@@ -32,6 +32,12 @@ impl Post {
     pub fn is_bulk(&self) -> bool {
         matches!(self.items.as_slice(), [Item::Continue])
     }
+
+    /// Whether the post has only pushes, their outcomes, and frames for readers. The shard only passes those on, so they need no clock.
+    #[must_use]
+    pub fn is_traffic(&self) -> bool {
+        self.items.iter().all(|item| matches!(item, Item::Push(_) | Item::Reply(_) | Item::FromPart(..)))
+    }
 }
 
 /// The unsent messages for other workers, in order for each receiver.
@@ -44,8 +50,10 @@ impl Posts {
     }
 
     /// Removes all messages, as one post for each receiver.
-    pub(crate) fn take(&mut self, from: ShardId) -> Vec<(ShardId, Post)> {
-        self.0.drain(..).map(|(to, items)| (to, Post { from, items })).collect()
+    #[inline]
+    pub(crate) fn take(&mut self, from: ShardId) -> impl Iterator<Item = (ShardId, Post)> {
+        let mut posts = (!self.0.is_empty()).then(|| self.0.drain(..));
+        std::iter::from_fn(move || posts.as_mut()?.next()).map(move |(to, items)| (to, Post { from, items }))
     }
 
     pub(crate) fn send(&mut self, to: ShardId, item: Item) {

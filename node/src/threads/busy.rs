@@ -19,6 +19,10 @@ impl Wake for Look {
     }
 }
 
+pub(super) fn time() -> Duration {
+    BUSY.get()
+}
+
 /// Counts work, and returns the busy time with it.
 pub(super) fn add(work: Duration) -> Duration {
     BUSY.set(BUSY.get() + work);
@@ -30,16 +34,21 @@ pub(super) fn end() {
     BUSY.take();
 }
 
-/// Ends the busy time when the runtime next looks for input. A busy runtime calls no hook then, but it wakes all that have yielded.
+/// Ends the busy time when the runtime next looks for input.
 pub(super) fn end_at_next_look() {
     static LOOK: LazyLock<Waker> = LazyLock::new(|| Arc::new(Look).into());
-    let _ = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&LOOK));
+    wake_at_next_look(&LOOK);
+}
+
+/// A busy runtime calls no hook when it looks for input, but it wakes all that have yielded.
+pub(super) fn wake_at_next_look(waker: &Waker) {
+    let _ = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(waker));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::threads::turns::requeue;
+    use crate::threads::turns::pause;
 
     #[test]
     fn busy_time_lasts_until_the_runtime_looks_for_input() {
@@ -49,7 +58,7 @@ mod tests {
             for _ in 0..12 {
                 times.push(add(Duration::from_secs(1)).as_secs());
                 end_at_next_look();
-                requeue().await;
+                pause(|cx| cx.waker().wake_by_ref()).await;
             }
             times
         });

@@ -2,58 +2,59 @@
 //!
 //! A worker is a set of tasks ([`tasks`]) that can move between threads. Under a light load, all workers share one thread,
 //! so a message crosses none, and the other threads sleep. Under a heavy load, they spread over more threads.
-//! [`balance`] decides, and each worker follows before its next *turn*: a short run of its ready tasks ([`turns`]).
+//! [`balance`] decides, and each worker follows before it runs again. [`cycle`] lists the steps of a thread.
 //!
 //! **Invariant:** a move changes only when work runs. Connections, shards and the order of posts stay with their worker.
 
 mod balance;
 mod busy;
 mod cell;
+mod cycle;
+pub(crate) mod mailbox;
 mod socket;
 mod spin;
 mod tasks;
 mod turns;
 mod writes;
 
-use std::future::poll_fn;
 use std::io;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, mpsc};
+use std::task::Wake as _;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 
 use self::balance::{Balance, Load, PERIOD};
 pub(crate) use self::cell::{Cell, Flag, lock};
+use self::cycle::{Carried, Line};
 pub(crate) use self::socket::Movable;
 use self::spin::Spin;
+use self::tasks::Tasks;
 #[cfg(test)]
 pub(crate) use self::tasks::enter_worker;
-pub(crate) use self::tasks::{OwnedTask, Task, defer, spawn, turns};
-use self::tasks::{Tasks, Turn};
-use self::turns::requeue;
+pub(crate) use self::tasks::{OwnedTask, SameRun, Task, defer, is_last_ready, spawn, task_time, turns};
 pub(crate) use self::turns::{Bulk, TURN_TIME, Turns, deferred_while, give_way};
 pub(crate) use self::writes::{Urgency, flush_soon};
-use crate::config::NodeConfig;
 use crate::limits::CORES;
 use crate::platform::cores_without_quota;
 
-/// A worker adds its work to that of the node at most this often.
+/// A thread adds its work to that of the node at most this often.
 const REPORT_INTERVAL: Duration = Duration::from_millis(2);
 /// A thread looks for input at least after this many turns.
-const TURNS_PER_POLL_MAX: u32 = 31;
+const TURNS_PER_POLL_MAX: u32 = 16;
 
 thread_local! {
     /// The number of this thread. `None` on threads without workers.
     static THREAD: std::cell::Cell<Option<usize>> = const { std::cell::Cell::new(None) };
     /// The number of threads that the workers used at the start of this turn.
     static IN_USE: std::cell::Cell<usize> = const { std::cell::Cell::new(1) };
-    /// The reads and writes of sockets since the previous turn.
-    static TURN: std::cell::Cell<Work> = const { std::cell::Cell::new(Work { time: Duration::ZERO, transfers: 0, bytes: 0 }) };
+    /// The reads and writes of sockets since the latest report to the pool, and their bytes.
+    static TRANSFERS: std::cell::Cell<(usize, usize)> = const { std::cell::Cell::new((0, 0)) };
 }
 
 /// Running workers with results of the type `T`.
@@ -73,7 +74,8 @@ struct Pool {
 }
 
 struct Thread {
-    runtime: Handle,
+    line: Arc<Mutex<Line>>,
+    turns: Arc<Mutex<Turns>>,
     spin: Arc<Spin>,
     _runs: oneshot::Sender<()>,
 }
@@ -94,19 +96,17 @@ struct Work {
     bytes: usize,
 }
 
-/// A worker on its way through the threads.
-struct Carried {
-    number: usize,
-    tasks: Tasks,
-    /// The worker ends with this task.
-    main: Task,
-    pool: Arc<Pool>,
+/// Whether the workers move and poll more than usual.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Pace {
+    pub(crate) always_moves: bool,
+    pub(crate) busy_polls: bool,
 }
 
-/// Starts `count` threads, and a worker for each future. `config` says whether they move and poll more than usual.
+/// Starts `count` threads, and a worker for each future.
 pub(crate) fn run<T: Send + 'static>(
     count: usize,
-    &NodeConfig { always_moves, busy_polls, .. }: &NodeConfig,
+    Pace { always_moves, busy_polls }: Pace,
     workers: impl Iterator<Item = impl Future<Output = T> + Send + 'static>,
 ) -> io::Result<Running<T>> {
     let (threads, handles) = (0..count).map(|number| Thread::start(number, busy_polls)).collect::<io::Result<_>>()?;
@@ -121,12 +121,12 @@ pub(crate) fn run<T: Send + 'static>(
     let pool = Arc::new(Pool { threads, pollers_max, always_moves, in_use: 1.into(), period: period.into() });
     let results = workers.enumerate().map(|(number, worker)| {
         let (done, result) = mpsc::channel();
-        let tasks = Tasks::default();
+        let tasks = Tasks::reporting(pool.threads.get(number).map(|thread| thread.turns.clone()));
         let main = tasks.spawn(async move {
             let result = worker.await;
             drop(done.send(result));
         });
-        Carried { number, tasks, main, pool: pool.clone() }.move_on();
+        Arc::new(Carried { number, pool: pool.clone(), tasks: Some((tasks, main)).into() }).wake();
         result
     });
     Ok(Running { threads: handles, results: results.collect() })
@@ -142,46 +142,6 @@ impl<T> Running<T> {
     pub(crate) fn join(self) -> impl Iterator<Item = T> {
         self.threads.into_iter().for_each(|thread| drop(thread.join()));
         self.results.into_iter().filter_map(|result| result.recv().ok())
-    }
-}
-
-impl Carried {
-    fn move_on(self) {
-        let pool = self.pool.clone();
-        pool.thread(pool.place(self.number).0).runtime.spawn(self.run());
-    }
-
-    async fn run(mut self) {
-        let mut work = Work::default();
-        let mut report_due = Instant::now() + REPORT_INTERVAL;
-        while !self.main.is_finished() {
-            poll_fn(|cx| self.tasks.poll_ready(cx)).await;
-            let (thread, threads_in_use) = self.pool.place(self.number);
-            if THREAD.get() != Some(thread) {
-                return self.move_on();
-            }
-            IN_USE.set(threads_in_use);
-            let Turn { ended: now, length, busy_time, must_yield, is_interrupted } = self.tasks.turn(Instant::now);
-            writes::note_turn(length);
-            work = work.plus(TURN.take()).plus(Work { time: length, ..Work::default() });
-            if now >= report_due {
-                report_due = now + REPORT_INTERVAL;
-                self.pool.report(now, thread, std::mem::take(&mut work));
-            }
-            if threads_in_use <= self.pool.pollers_max {
-                self.pool.thread(thread).spin.note_work();
-            }
-            if is_interrupted {
-                // Only write, and run the other workers. New input would get between the tasks that pass a message on, so
-                // producers would outrun consumers.
-                busy::end_at_next_look();
-                requeue().await;
-            } else if must_yield || busy_time >= TURN_TIME {
-                // The busy time covers workers that post to each other, and so keep a thread busy with short turns.
-                busy::end_at_next_look();
-                tokio::task::yield_now().await;
-            }
-        }
     }
 }
 
@@ -245,11 +205,12 @@ impl Thread {
                 woken.handle_wake_up();
             })
             .build()?;
-        runtime.spawn(writes::keep_writing());
+        let (line, turns) = (Arc::<Mutex<Line>>::default(), Arc::<Mutex<Turns>>::default());
+        runtime.spawn(cycle::keep_running(number, line.clone(), turns.clone()));
         runtime.spawn(crate::process_memory::keep_releasing());
         runtime.spawn(async move { awake.keep_awake().await });
         let (runs, ended) = oneshot::channel();
-        let thread = Self { runtime: runtime.handle().clone(), spin, _runs: runs };
+        let thread = Self { line, turns, spin, _runs: runs };
         let handle = std::thread::Builder::new().name(format!("broky-worker-{number}")).spawn(move || {
             THREAD.set(Some(number));
             let _ = runtime.block_on(ended);

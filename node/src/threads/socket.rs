@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use broky_net::tls::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::{THREAD, TURN, Work};
+use super::{THREAD, TRANSFERS};
 
 /// Reads and writes must use the waker of one task.
 #[derive(Debug)]
@@ -40,14 +40,20 @@ impl Movable {
     #[inline]
     fn here(&mut self, cx: &Context<'_>) -> io::Result<Pin<&mut Stream>> {
         if self.thread != THREAD.get() && !self.stays {
-            self.thread = THREAD.get();
-            if let Some(stream) = self.stream.take() {
-                self.stream = Some(stream.detach()?.attach()?);
-                // The task may have waited for the other direction, and the old runtime had that waker.
-                cx.waker().wake_by_ref();
-            }
+            self.move_here(cx)?;
         }
         self.pinned()
+    }
+
+    #[cold]
+    fn move_here(&mut self, cx: &Context<'_>) -> io::Result<()> {
+        self.thread = THREAD.get();
+        if let Some(stream) = self.stream.take() {
+            self.stream = Some(stream.detach()?.attach()?);
+            // The task may have waited for the other direction, and the old runtime had that waker.
+            cx.waker().wake_by_ref();
+        }
+        Ok(())
     }
 
     fn pinned(&mut self) -> io::Result<Pin<&mut Stream>> {
@@ -56,7 +62,8 @@ impl Movable {
 }
 
 fn count(bytes: usize) -> usize {
-    TURN.set(TURN.get().plus(Work { transfers: 1, bytes, ..Work::default() }));
+    let (transfers, all_bytes) = TRANSFERS.get();
+    TRANSFERS.set((transfers + 1, all_bytes + bytes));
     crate::process_memory::note_transfer(bytes);
     bytes
 }
@@ -66,6 +73,7 @@ fn broken() -> io::Error {
 }
 
 impl AsyncRead for Movable {
+    #[inline]
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let room = out.remaining();
         self.here(cx)?.poll_read(cx, out).map_ok(|()| _ = count(room - out.remaining()))
@@ -73,6 +81,7 @@ impl AsyncRead for Movable {
 }
 
 impl AsyncWrite for Movable {
+    #[inline]
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.pinned()?.poll_write(cx, bytes).map_ok(count)
     }

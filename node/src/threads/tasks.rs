@@ -11,14 +11,13 @@ use std::collections::VecDeque;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Wake, Waker};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use slab::Slab;
 use tokio::task::coop::has_budget_remaining;
 
-use super::busy;
 use super::cell::lock;
 use super::turns::{TURN_TIME, Turns};
 
@@ -28,7 +27,8 @@ const OWED_MAX: Duration = Duration::from_millis(2);
 thread_local! {
     /// The queue of the worker that this thread runs now.
     static CURRENT: RefCell<Option<Arc<Mutex<Queue>>>> = const { RefCell::new(None) };
-    static TURN_END: Cell<Option<Instant>> = const { Cell::new(None) };
+    /// Counts the runs of tasks.
+    static RUNS: Cell<u64> = const { Cell::new(0) };
     static POLLED: Cell<Option<Polled>> = const { Cell::new(None) };
 }
 
@@ -39,18 +39,32 @@ struct Polled {
     waker: usize,
     is_urgent: bool,
     is_deferred: bool,
+    begun: Instant,
+    turn_end: Instant,
 }
 
-/// A finished turn.
+/// Tells a future that its task polls it again in the same run. All wakers that it has stored before then cause another run.
+#[derive(Default)]
+pub(crate) struct SameRun(Option<(Option<usize>, u64)>);
+
+/// A running turn of a thread.
 pub(super) struct Turn {
-    pub(super) ended: Instant,
-    pub(super) length: Duration,
-    /// The work of the thread since it has looked for input, with this turn.
-    pub(super) busy_time: Duration,
-    /// Whether the thread must do its other work before this worker's next turn.
-    pub(super) must_yield: bool,
-    /// Whether only the time has kept further urgent tasks from running.
-    pub(super) is_interrupted: bool,
+    /// The latest reading of the clock.
+    now: Instant,
+    end: Instant,
+    /// Whether the thread had worked for long without a look for input. Workers that post to each other can keep it busy with short turns.
+    is_input_due: bool,
+}
+
+/// When a worker runs again.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) enum Next {
+    /// When a task is woken.
+    Rests,
+    /// As soon as possible, because it has further urgent tasks.
+    Continues,
+    /// After the thread has looked for input.
+    AwaitsInput,
 }
 
 /// Dropping this value drops all tasks.
@@ -62,6 +76,8 @@ pub(super) struct Tasks {
     deferred: VecDeque<Arc<Header>>,
     /// By how much urgent tasks have run longer than the deferred ones that wait.
     owed: Duration,
+    /// Whether the latest run was that of the urgent tasks.
+    was_urgent: bool,
 }
 
 /// A handle of a task. The task continues without it.
@@ -79,7 +95,8 @@ struct Queue {
     worker: Option<Waker>,
     /// Since when `ready` has waited for a turn.
     ready_since: Option<Instant>,
-    turns: Turns,
+    /// The turns of the thread that this worker reports.
+    turns: Option<Arc<Mutex<Turns>>>,
     is_closed: bool,
 }
 
@@ -117,12 +134,23 @@ pub(super) fn runs_urgently(cx: &Context<'_>) -> bool {
 
 /// When the turn of the calling task should end. `None` outside of a task.
 pub(super) fn turn_end() -> Option<Instant> {
-    POLLED.get().and(TURN_END.get())
+    POLLED.get().map(|polled| polled.turn_end)
 }
 
-/// The turns of the calling worker.
+/// Whether the caller is a task, and its worker has no other urgent one.
+pub(crate) fn is_last_ready() -> bool {
+    CURRENT.with_borrow(|queue| queue.as_ref().is_some_and(|queue| lock(queue).ready.is_empty()))
+}
+
+/// When the calling task began to run. Reads the clock only outside of a task.
+pub(crate) fn task_time() -> Instant {
+    POLLED.get().map_or_else(Instant::now, |polled| polled.begun)
+}
+
+/// The turns of one thread, or none. Each thread has one worker that reports it.
 pub(crate) fn turns() -> Turns {
-    CURRENT.with_borrow(|queue| queue.as_ref().map(|queue| lock(queue).turns).unwrap_or_default())
+    let turns = CURRENT.with_borrow(|queue| lock(queue.as_ref()?).turns.clone());
+    turns.map(|turns| *lock(&turns)).unwrap_or_default()
 }
 
 /// Lets a test call [`spawn`]. The tasks run on the test's runtime.
@@ -130,85 +158,112 @@ pub(crate) fn turns() -> Turns {
 pub(crate) fn enter_worker() {
     let mut tasks = Tasks::default();
     CURRENT.set(Some(tasks.queue.clone()));
-    tokio::spawn(async move {
-        loop {
-            std::future::poll_fn(|cx| tasks.poll_ready(cx)).await;
-            if tasks.turn(Instant::now).must_yield {
-                tokio::task::yield_now().await;
-            }
+    tokio::spawn(std::future::poll_fn(move |cx| {
+        let mut turn = Turn::new(Instant::now(), false);
+        tasks.run_in(&mut turn, Instant::now);
+        if tasks.next(&turn, || cx.waker().clone()) != Next::Rests {
+            super::busy::wake_at_next_look(cx.waker());
         }
-    });
+        std::task::Poll::<()>::Pending
+    }));
+}
+
+impl SameRun {
+    /// Whether the previous call was in this run of the task.
+    #[inline]
+    pub(crate) fn check(&mut self, cx: &Context<'_>) -> bool {
+        let is_task = POLLED.get().is_some_and(|polled| polled.waker == cx.waker().data().addr());
+        let run = is_task.then(|| (super::THREAD.get(), RUNS.get()));
+        std::mem::replace(&mut self.0, run) == run && is_task
+    }
+}
+
+impl Turn {
+    pub(super) fn new(now: Instant, is_input_due: bool) -> Self {
+        Self { now, end: now + TURN_TIME, is_input_due }
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        // The tasks share tokio's budget. Without it, their sockets and channels would only pretend to be empty.
+        self.now >= self.end || !has_budget_remaining()
+    }
 }
 
 impl Tasks {
+    /// The tasks of a worker for which [`turns`] returns these turns.
+    pub(super) fn reporting(turns: Option<Arc<Mutex<Turns>>>) -> Self {
+        let tasks = Self::default();
+        lock(&tasks.queue).turns = turns;
+        tasks
+    }
+
     pub(super) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) -> Task {
         start(self.queue.clone(), Box::pin(future))
     }
 
-    /// Ready when a task can run.
-    pub(super) fn poll_ready(&mut self, cx: &Context<'_>) -> Poll<()> {
-        let mut queue = lock(&self.queue);
-        queue.worker = (queue.ready.is_empty() && self.deferred.is_empty()).then(|| cx.waker().clone());
-        if queue.worker.is_some() { Poll::Pending } else { Poll::Ready(()) }
-    }
-
-    /// Runs either urgent tasks or deferred ones, until none is left or [`TURN_TIME`] has passed on `clock`.
-    pub(super) fn turn(&mut self, clock: impl Fn() -> Instant) -> Turn {
+    /// Runs either urgent tasks or deferred ones, until none is left or the turn is over on `clock`. Returns since when the urgent ones
+    /// had waited.
+    pub(super) fn run_in(&mut self, turn: &mut Turn, clock: impl Fn() -> Instant) -> Option<Instant> {
         let outer = CURRENT.replace(Some(self.queue.clone()));
-        let begun = clock();
-        let end = begun + TURN_TIME;
-        TURN_END.set(Some(end));
+        let begun = turn.now;
         let is_urgent = self.deferred.is_empty() || self.owed < TURN_TIME && !lock(&self.queue).ready.is_empty();
-        let mut now = begun;
-        // The tasks share tokio's budget. Without it, their sockets and channels would only pretend to be empty.
-        while now < end && has_budget_remaining() && if is_urgent { self.run_urgent() } else { self.run_deferred() } {
-            now = clock();
+        while !turn.is_over()
+            && let Some(task) = if is_urgent { self.next_urgent() } else { self.next_deferred() }
+        {
+            self.run(task, is_urgent, turn);
+            turn.now = clock();
         }
         CURRENT.set(outer);
-        let length = now - begun;
+        self.was_urgent = is_urgent;
         self.owed = match (self.deferred.is_empty(), is_urgent) {
             (true, _) => Duration::ZERO,
-            (false, true) => OWED_MAX.min(self.owed + length),
-            (false, false) => self.owed.saturating_sub(length),
+            (false, true) => OWED_MAX.min(self.owed + (turn.now - begun)),
+            (false, false) => self.owed.saturating_sub(turn.now - begun),
         };
-        let mut queue = lock(&self.queue);
-        let busy_time = busy::add(length);
-        queue.turns.lengths.add(now, busy_time);
-        if is_urgent && let Some(since) = queue.ready_since {
-            queue.turns.waits.add(now, begun.saturating_duration_since(since));
-            queue.ready_since = (!queue.ready.is_empty()).then_some(now);
+        if !is_urgent {
+            return None;
         }
-        Turn {
-            ended: now,
-            length,
-            busy_time,
-            must_yield: now >= end || !self.deferred.is_empty() || !has_budget_remaining(),
-            is_interrupted: is_urgent && now >= end && !queue.ready.is_empty() && has_budget_remaining(),
+        let Queue { ready, ready_since, .. } = &mut *lock(&self.queue);
+        std::mem::replace(ready_since, (!ready.is_empty()).then_some(turn.now))
+    }
+
+    /// Call this after each run. With [`Next::Rests`], the next ready task wakes the result of `waker`.
+    pub(super) fn next(&self, turn: &Turn, waker: impl FnOnce() -> Waker) -> Next {
+        let mut queue = lock(&self.queue);
+        let is_ready = !queue.ready.is_empty();
+        if self.was_urgent && is_ready && turn.now >= turn.end && has_budget_remaining() {
+            Next::Continues
+        } else if turn.is_over() || turn.is_input_due || !self.deferred.is_empty() {
+            Next::AwaitsInput
+        } else if is_ready {
+            Next::Continues
+        } else {
+            queue.worker = Some(waker());
+            Next::Rests
         }
     }
 
-    fn run_urgent(&mut self) -> bool {
-        let Some((task, new)) = lock(&self.queue).ready.pop_front() else { return false };
+    fn next_urgent(&mut self) -> Option<Arc<Header>> {
+        let (task, new) = lock(&self.queue).ready.pop_front()?;
         if let Some(future) = new {
             task.key.get_or_init(|| self.running.insert((future, task.clone().into())));
         }
         task.is_queued.swap(false, AcqRel);
-        self.run(task, true);
-        true
+        Some(task)
     }
 
-    fn run_deferred(&mut self) -> bool {
-        let Some(task) = self.deferred.pop_front() else { return false };
-        task.is_deferred.store(false, Release);
-        self.run(task, false);
-        true
+    fn next_deferred(&mut self) -> Option<Arc<Header>> {
+        self.deferred.pop_front().inspect(|task| task.is_deferred.store(false, Release))
     }
 
-    fn run(&mut self, task: Arc<Header>, is_urgent: bool) {
+    // scripts/bench/counts counts the calls.
+    #[inline(never)]
+    fn run(&mut self, task: Arc<Header>, is_urgent: bool, &Turn { now: begun, end: turn_end, .. }: &Turn) {
         // Another task may have the key of a finished one.
         let Some(&key) = task.key.get().filter(|_| !task.is_finished.load(Acquire)) else { return };
         let Some((future, waker)) = self.running.get_mut(key) else { unreachable!("the task has not finished") };
-        POLLED.set(Some(Polled { waker: waker.data().addr(), is_urgent, is_deferred: false }));
+        RUNS.set(RUNS.get().wrapping_add(1));
+        POLLED.set(Some(Polled { waker: waker.data().addr(), is_urgent, is_deferred: false, begun, turn_end }));
         let is_over = task.is_aborted.load(Acquire) || future.as_mut().poll(&mut Context::from_waker(waker)).is_ready();
         let is_deferred = POLLED.take().is_some_and(|polled| polled.is_deferred);
         if is_over {
@@ -278,7 +333,7 @@ fn enqueue(task: &Arc<Header>, new: Option<BoxFuture<'static, ()>>) {
     let mut queue = lock(&task.queue);
     if !queue.is_closed {
         queue.ready.push_back((task.clone(), new));
-        queue.ready_since.get_or_insert_with(Instant::now);
+        queue.ready_since.get_or_insert_with(task_time);
     }
     let worker = queue.worker.take();
     drop(queue);
@@ -287,6 +342,8 @@ fn enqueue(task: &Arc<Header>, new: Option<BoxFuture<'static, ()>>) {
 
 #[cfg(test)]
 mod tests {
+    use std::task::Poll;
+
     use std::future::{pending, poll_fn};
 
     use super::*;
@@ -294,14 +351,14 @@ mod tests {
     /// Runs a turn on a clock that stands still.
     fn run_all(tasks: &mut Tasks) {
         let now = Instant::now();
-        tasks.turn(|| now);
+        tasks.run_in(&mut Turn::new(now, false), || now);
     }
 
     /// Runs turns in which each task takes `step`.
     fn run_turns(tasks: &mut Tasks, count: usize, step: Duration) {
-        let now = Cell::new(Instant::now());
         for _ in 0..count {
-            tasks.turn(|| now.replace(now.get() + step));
+            let now = Cell::new(Instant::now());
+            tasks.run_in(&mut Turn::new(now.replace(now.get() + step), false), || now.replace(now.get() + step));
         }
     }
 
@@ -340,13 +397,21 @@ mod tests {
     }
 
     #[test]
-    fn turns_without_a_look_for_input_are_reported_as_one() {
+    fn second_poll_of_a_run_is_recognised_only_with_the_waker_of_the_task() {
         let mut tasks = Tasks::default();
-        endless(&tasks, &Arc::default(), 'u', |cx| cx.waker().wake_by_ref());
-        run_turns(&mut tasks, 3, TURN_TIME);
-        busy::end();
-        run_turns(&mut tasks, 2, TURN_TIME);
-        assert_eq!(lock(&tasks.queue).turns.lengths.all().longest(), 3 * TURN_TIME);
+        let checks = Arc::new(Mutex::new(Vec::new()));
+        let (noted, mut run) = (checks.clone(), SameRun::default());
+        tasks.spawn(std::future::poll_fn(move |cx| {
+            let other = Context::from_waker(Waker::noop());
+            lock(&noted).push([run.check(cx), run.check(cx), run.check(&other), run.check(&other), run.check(cx)]);
+            if lock(&noted).len() == 2 {
+                return Poll::Ready(());
+            }
+            cx.waker().wake_by_ref();
+            Poll::Pending
+        }));
+        run_all(&mut tasks);
+        assert_eq!(*lock(&checks), [[false, true, false, false, false]; 2]);
     }
 
     #[test]
@@ -411,7 +476,9 @@ mod tests {
             cx.waker().wake_by_ref();
             Poll::Pending
         }));
-        assert!(tasks.turn(Instant::now).must_yield);
+        let mut turn = Turn::new(Instant::now(), false);
+        tasks.run_in(&mut turn, Instant::now);
+        assert_eq!(tasks.next(&turn, || unreachable!()), Next::Continues);
         let queue = Arc::downgrade(&tasks.queue);
         drop(tasks);
         assert_eq!(queue.strong_count(), 0);

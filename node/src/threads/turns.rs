@@ -15,12 +15,12 @@ use crate::latency::Timings;
 /// After this much work, a thread writes its frames. It also looks for input, unless urgent tasks are still ready.
 pub(crate) const TURN_TIME: Duration = Duration::from_micros(100);
 
-/// The turns of one worker.
+/// The turns of one thread.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Turns {
     /// At the end of each turn: the time for which the thread has worked without a look for input.
     pub(crate) lengths: Timings,
-    /// The times for which urgent tasks were ready before their turn began.
+    /// At the start of each turn: the time for which its first urgent task was ready.
     pub(crate) waits: Timings,
 }
 
@@ -64,12 +64,7 @@ pub(crate) fn deferred_while<F: Future + Unpin>(
     })
 }
 
-/// Continues after the runtime's other ready tasks. Unlike tokio's `yield_now`, this does not look for input.
-pub(super) async fn requeue() {
-    pause(|cx| cx.waker().wake_by_ref()).await;
-}
-
-async fn pause(schedule: fn(&Context<'_>)) {
+pub(super) async fn pause(schedule: fn(&Context<'_>)) {
     let mut has_paused = false;
     poll_fn(|cx| {
         if std::mem::replace(&mut has_paused, true) {

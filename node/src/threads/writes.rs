@@ -1,17 +1,14 @@
-//! Writes the plain connections of a thread after its workers have had their turns, the most urgent first.
+//! Writes the plain connections of a thread at the end of each turn, the most urgent first.
 //!
 //! A write takes longer than the work for a small push. So a subscriber must not wait behind the answers to producers.
 //! The delay also lets the frames of all workers share one write to each peer. No timer is involved.
 
 use std::cell::RefCell;
-use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Poll, Waker};
-use std::time::{Duration, Instant};
+use std::task::{Context, Waker};
 
 use broky_net::plain::Wire;
-
-use super::{TURN, TURN_TIME, Work, busy};
 
 /// The kinds of writes, in their order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,79 +21,50 @@ pub(crate) enum Urgency {
     Answer,
 }
 
-/// The connections with queued frames, by [`Urgency`].
-type Wires = [Vec<Arc<Wire>>; 3];
-
 #[derive(Default)]
 struct Writes {
-    wires: Wires,
-    /// The waker of [`keep_writing`]. `None` on a thread without that task.
-    writer: Option<Waker>,
-    is_due: bool,
-    /// Whether a worker has had a turn since the writer last ran.
-    has_turned: bool,
-    /// The length of the turns for which the frames have waited.
-    waited: Duration,
+    /// The connections with queued frames, by [`Urgency`].
+    wires: [Vec<Arc<Wire>>; 3],
+    is_held: bool,
 }
 
 thread_local! {
     static WRITES: RefCell<Writes> = RefCell::default();
 }
 
-/// Flushes `wire` after the turns of the workers that are ready on this thread.
+/// Flushes `wire` at the end of this turn. Outside of a turn, flushes it at once.
 pub(crate) fn flush_soon(urgency: Urgency, wire: &Arc<Wire>) {
-    WRITES.with_borrow_mut(|Writes { wires, writer, is_due, .. }| {
-        let (Some(writer), Some(wires)) = (writer, wires.get_mut(urgency as usize)) else { return wire.flush() };
+    WRITES.with_borrow_mut(|Writes { wires, is_held }| {
+        let Some(wires) = wires.get_mut(urgency as usize).filter(|_| *is_held) else { return wire.flush() };
         if !wires.last().is_some_and(|last| Arc::ptr_eq(last, wire)) {
             wires.push(wire.clone());
         }
-        if !std::mem::replace(is_due, true) {
-            writer.wake_by_ref();
-        }
     });
 }
 
-/// Call this after each turn.
-pub(super) fn note_turn(length: Duration) {
-    WRITES.with_borrow_mut(|writes| {
-        if writes.is_due {
-            writes.has_turned = true;
-            writes.waited += length;
-        }
-    });
+/// Call this at the start of a turn.
+pub(super) fn hold() {
+    WRITES.with_borrow_mut(|writes| writes.is_held = true);
 }
 
-/// The task that writes for one thread. It waits until the workers rest, but only for [`TURN_TIME`] of their work. Never returns.
-pub(super) async fn keep_writing() {
-    let mut taken = Wires::default();
-    let writing = poll_fn(|cx| {
-        // A turn may have posted to another worker, which then adds frames for the same connections.
-        if WRITES.with_borrow_mut(|writes| std::mem::take(&mut writes.has_turned) && writes.waited < TURN_TIME) {
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
-        }
+/// Call this at the end of a turn.
+pub(super) fn flush_held() {
+    let flushing = async {
         WRITES.with_borrow_mut(|writes| {
-            writes.waited = Duration::ZERO;
-            writes.writer.get_or_insert_with(|| cx.waker().clone());
-            writes.is_due = false;
-            std::mem::swap(&mut writes.wires, &mut taken);
+            writes.is_held = false;
+            for wires in writes.wires.iter_mut().filter(|wires| !wires.is_empty()) {
+                wires.drain(..).for_each(|wire| wire.flush());
+            }
         });
-        let begun = Instant::now();
-        for wires in &mut taken {
-            wires.drain(..).for_each(|wire| wire.flush());
-        }
-        let time = begun.elapsed();
-        busy::add(time);
-        // The number of threads follows this time.
-        TURN.set(TURN.get().plus(Work { time, ..Work::default() }));
-        Poll::Pending
-    });
+    };
     // With tokio's budget, each socket after the 128th would seem full.
-    tokio::task::coop::unconstrained(writing).await
+    let _ = pin!(tokio::task::coop::unconstrained(flushing)).poll(&mut Context::from_waker(Waker::noop()));
 }
 
 #[cfg(test)]
 mod tests {
+    use std::future::poll_fn;
+
     use broky_net::http2::{KeepAlive, Window};
     use broky_net::plain::{Kind, Link};
     use tokio::io::AsyncReadExt as _;
@@ -105,7 +73,6 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn frames_leave_in_the_order_of_their_urgency() {
-        tokio::spawn(keep_writing());
         let hour = std::time::Duration::from_secs(3_600);
         let (arrived, mut arrivals) = tokio::sync::mpsc::unbounded_channel();
         let wires = [Urgency::Answer, Urgency::Peer, Urgency::Delivery].map(|urgency| {
@@ -118,10 +85,12 @@ mod tests {
             (urgency, wire)
         });
         tokio::time::sleep(hour / 2).await;
+        hold();
         for (urgency, wire) in wires.iter().chain(&wires) {
             wire.send(Kind::Data, 1, &[]);
             flush_soon(*urgency, wire);
         }
+        flush_held();
         for urgency in [Urgency::Delivery, Urgency::Peer, Urgency::Answer] {
             assert_eq!(arrivals.recv().await, Some((urgency, 16)));
         }

@@ -4,6 +4,8 @@
 //! node has *small traffic*, a stream passes bulk on in [steps](PushSteps). Each step is deferred, and waits until the shards have taken
 //! the previous one. It waits for no commit, so a distant follower does not slow it down.
 //!
+//! A step also waits while a shard is short of room. Otherwise a push would have to evict, and small pushes would wait for that.
+//!
 //! Without small traffic, steps would only lower the rate. Then only requests with retained values take this way, each as one step.
 
 use std::sync::Arc;
@@ -18,8 +20,9 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, oneshot};
 
+use super::requests::Pushes;
 use super::{ToWorker, Worker};
-use crate::threads::{give_way, spawn};
+use crate::threads::{give_way, spawn, task_time};
 
 /// Work is counted in small messages. So many bytes count as one.
 const WORK_BYTES: usize = 128;
@@ -29,6 +32,10 @@ const BULK_WORK_MIN: usize = 256;
 /// The work of a step, for each [`STEP_PERIOD`] that it has waited. So a flood of small pushes cannot starve bulk.
 const STEP_WORK: usize = 512;
 const STEP_PERIOD: Duration = Duration::from_micros(500);
+/// Other traffic can keep a shard short of room. So after a request has waited for this long, the worker's bulk does not wait for a while.
+const ROOM_WAIT_MAX: Duration = Duration::from_millis(500);
+const ROOM_WAIT_PAUSE: Duration = Duration::from_secs(5);
+const ROOM_PERIOD: Duration = Duration::from_millis(1);
 /// After larger requests, so many small ones do not count. They may be only the ends of batches.
 const CALM_REQUESTS: u8 = 16;
 /// The node has small traffic for this long after a small request.
@@ -47,6 +54,8 @@ pub(crate) struct Intake {
     /// The work of the requests in this poll.
     work: usize,
     uncounted_requests: u8,
+    /// Until then, the latest note of small traffic is recent enough.
+    notes_from: Option<Instant>,
     /// Closes when the shards have taken the latest bulk.
     taken: Option<oneshot::Receiver<()>>,
 }
@@ -81,7 +90,7 @@ impl SmallTraffic {
     }
 
     fn now_ms(&self) -> u64 {
-        self.origin.elapsed().as_millis().try_into().unwrap_or_default()
+        task_time().saturating_duration_since(self.origin).as_millis().try_into().unwrap_or_default()
     }
 }
 
@@ -89,9 +98,17 @@ impl Intake {
     pub(super) fn end_poll(&mut self, traffic: &SmallTraffic) {
         match std::mem::take(&mut self.work) {
             0 => {}
-            1..=SMALL_WORK_MAX if self.uncounted_requests == 0 => traffic.note(),
+            1..=SMALL_WORK_MAX if self.uncounted_requests == 0 => self.note_small(traffic),
             1..=SMALL_WORK_MAX => self.uncounted_requests -= 1,
             _ => self.uncounted_requests = CALM_REQUESTS,
+        }
+    }
+
+    fn note_small(&mut self, traffic: &SmallTraffic) {
+        let now = task_time();
+        if self.notes_from.is_none_or(|from| from <= now) {
+            self.notes_from = Some(now + Duration::from_millis(1));
+            traffic.note();
         }
     }
 
@@ -124,7 +141,9 @@ impl Worker {
             let mut steps = PushSteps::new(push);
             let mut waited = Duration::ZERO;
             let mut is_copied = true;
+            let mut patience = ROOM_WAIT_MAX;
             while let Some(step) = steps.take(worker.step_work(waited)) {
+                worker.until_room(&mut patience).await;
                 let begun = Instant::now();
                 give_way().await;
                 let owners = worker.owners_of(&step);
@@ -137,6 +156,22 @@ impl Worker {
             }
             drop(guard);
         });
+    }
+
+    /// Subtracts the time of its wait from `patience`.
+    async fn until_room(&self, patience: &mut Duration) {
+        let Pushes { small_traffic, waits_for_room_from, .. } = &self.pushes;
+        while self.shard.read().config().memory.is_short_of_room()
+            && small_traffic.is_present()
+            && waits_for_room_from.get() <= Instant::now()
+        {
+            let begun = Instant::now();
+            tokio::time::sleep(ROOM_PERIOD).await;
+            *patience = patience.saturating_sub(begun.elapsed());
+            if patience.is_zero() {
+                waits_for_room_from.set(Instant::now() + ROOM_WAIT_PAUSE);
+            }
+        }
     }
 
     fn step_work(&self, waited: Duration) -> usize {

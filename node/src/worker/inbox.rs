@@ -15,7 +15,7 @@ use broky_proto::v1::{ConsumeResponse, CopiesResponse};
 use broky_records::NodeRoom;
 use broky_ring::map::ClusterMap;
 use broky_ring::reach::Reach;
-use broky_shard::{DepartureReason, Gate, Post, ShardStats};
+use broky_shard::{DepartureReason, Gate, Outbox, Post, Shard, ShardStats};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
@@ -29,11 +29,11 @@ use super::{
     Worker,
 };
 use crate::latency::Timings;
-use crate::threads::{Turns, give_way, spawn, turns};
+use crate::threads::{Turns, give_way, mailbox, spawn, turns};
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
 /// streams when too many bytes wait for outcomes.
-pub(crate) type Inbox = mpsc::UnboundedSender<ToWorker>;
+pub(crate) type Inbox = mailbox::Sender<ToWorker>;
 
 /// A message from another thread.
 pub(crate) enum ToWorker {
@@ -189,15 +189,15 @@ pub(crate) struct WorkerStats {
 }
 
 impl Worker {
-    /// Handles messages until the inbox closes or [`ToWorker::Stop`] arrives.
+    /// Handles messages until [`ToWorker::Stop`] arrives.
     pub(super) async fn keep_receiving(
         self: &Arc<Self>,
-        inbox: &mut mpsc::UnboundedReceiver<ToWorker>,
+        inbox: &mut mailbox::Receiver<ToWorker>,
         gateway: &Arc<impl Gateway>,
     ) {
         let mut slice = TimeSlice::default();
-        while let Some(message) = inbox.recv().await {
-            match message {
+        loop {
+            match inbox.next().await {
                 ToWorker::Connection { stream, permit } => self.serve(gateway.clone(), stream, permit),
                 ToWorker::Post(post) => self.take_post(post),
                 ToWorker::Map(map) => self.take_map(map),
@@ -253,9 +253,9 @@ impl Worker {
     }
 
     /// Handles only the messages that open calls may wait for, while the node stops. Drops all other messages.
-    pub(super) async fn keep_serving_calls(self: &Arc<Self>, inbox: &mut mpsc::UnboundedReceiver<ToWorker>) {
-        while let Some(message) = inbox.recv().await {
-            match message {
+    pub(super) async fn keep_serving_calls(self: &Arc<Self>, inbox: &mut mailbox::Receiver<ToWorker>) {
+        loop {
+            match inbox.next().await {
                 ToWorker::Post(post) => self.take_post(post),
                 // A push that a former leader has rejected waits for the map with the new leader.
                 ToWorker::Map(map) => self.take_map(map),
@@ -283,7 +283,9 @@ impl Worker {
     }
 
     fn pass_to_shard(self: &Arc<Self>, post: Post) {
-        self.act(|shard, out| shard.handle_post(&|| self.cluster_time.now_ns(), post, out));
+        let is_traffic = post.is_traffic();
+        let pass = |shard: &mut Shard, out: &mut Outbox| shard.handle_post(&|| self.cluster_time.now_ns(), post, out);
+        if is_traffic { self.pass_on(pass) } else { self.act(pass) }
     }
 
     fn logs(&self) -> Vec<HeldLog> {

@@ -68,7 +68,7 @@ pub(crate) struct Start<G> {
     pub shard: Shard,
     pub out: Outbox,
     pub gateway: G,
-    pub inbox: mpsc::UnboundedReceiver<ToWorker>,
+    pub inbox: crate::threads::mailbox::Receiver<ToWorker>,
 }
 
 /// A worker whose main task has ended.
@@ -97,7 +97,7 @@ pub(crate) async fn run(Start { config, shard, out, gateway, mut inbox }: Start<
         spawn(Mqtt::of(&worker).run()),
         spawn(worker.clone().keep_checking_users()),
     ];
-    worker.keep_receiving(&mut inbox, &Arc::new(gateway)).await;
+    worker.with_flushes(std::pin::pin!(worker.keep_receiving(&mut inbox, &Arc::new(gateway)))).await;
     worker.clients.service.stop();
     Groups::of(&worker).stop();
     worker.end_subscriptions();

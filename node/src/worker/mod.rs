@@ -43,7 +43,10 @@ mod subscriptions;
 #[cfg(test)]
 mod testing;
 
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use broky_control::ClusterTime;
@@ -148,7 +151,7 @@ impl Worker {
     /// The time for the messages of `push`. Also advances the shard's clock. Reads each clock only when the shard needs it.
     fn push_time(&self, push: &Push) -> PushTime {
         if self.shard.read().has_followers() {
-            self.shard.write().handle_time(self.peers.now());
+            self.shard.write().handle_time(self.peers.task_time());
         }
         let cluster_ns = if push.has_ttl || push.has_retained || push.has_terms || push.is_read {
             self.cluster_time.now_ns()
@@ -161,11 +164,11 @@ impl Worker {
     /// Calls `change` on the shard. Then carries out the actions that the shard has put into its outbox.
     fn act<T>(self: &Arc<Self>, change: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
         if self.peers.is_idle.get() {
-            self.shard.write().handle_time(self.peers.now());
+            self.shard.write().handle_time(self.peers.task_time());
         }
         let done = self.shard.change(change);
         self.dispatch();
-        self.shard.request_flush();
+        self.follow_up();
         done
     }
 
@@ -174,9 +177,47 @@ impl Worker {
         let (done, has_actions) = self.shard.change(|shard, out| (change(shard, out), !out.is_empty()));
         if has_actions {
             self.dispatch();
+            self.follow_up();
+        } else {
+            self.shard.request_flush();
         }
-        self.shard.request_flush();
         done
+    }
+
+    /// Like [`Worker::act`], for a change that only passes traffic on. It starts no timer and needs no flush.
+    fn pass_on<T>(self: &Arc<Self>, change: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
+        let done = self.shard.change(change);
+        self.dispatch();
+        done
+    }
+
+    fn follow_up(&self) {
+        // A flush resumes the ticks itself.
+        if !self.shard.request_flush() {
+            self.resume_ticks();
+        }
+    }
+
+    /// Runs `work` to completion: flushes what it has stored at once, unless other tasks are ready to add their messages.
+    #[inline]
+    fn flushing<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
+        let (done, must_flush) = self.shard.hold_flush(work);
+        if must_flush {
+            self.flush();
+        }
+        done
+    }
+
+    /// Runs each poll of `work` in [`Worker::flushing`].
+    fn with_flushes<F: Future + Unpin>(self: &Arc<Self>, mut work: F) -> impl Future<Output = F::Output> {
+        poll_fn(move |cx| self.flushing(|| Pin::new(&mut work).poll(cx)))
+    }
+
+    /// Seals and commits the open blocks.
+    fn flush(self: &Arc<Self>) {
+        self.shard.change(Shard::flush);
+        self.dispatch();
+        self.resume_ticks();
     }
 
     /// Evicts history whenever the rest of the process needs its memory.
@@ -215,13 +256,15 @@ impl Worker {
         }
     }
 
-    /// Seals and commits the open blocks whenever a flush is due.
+    /// Flushes whenever that is due.
     async fn keep_flushing(self: Arc<Self>) {
-        loop {
-            self.shard.flush_due().await;
-            self.shard.change(Shard::flush);
-            self.dispatch();
-        }
+        poll_fn(|cx| {
+            if self.shard.take_flush_request(cx) {
+                self.flush();
+            }
+            Poll::Pending
+        })
+        .await
     }
 
     /// Sends regular heartbeats to the subscriptions. Each round wakes only one part of the subscriptions, so that the
@@ -257,19 +300,14 @@ impl Worker {
                 self.has_expiring_values.notify_one();
             }
             // The remaining actions change the shard again, so its earlier frames must be on their way by now.
-            outbox.cut.drain(..).for_each(|id| self.cut(id));
-            for reply in outbox.replies.drain(..) {
-                self.reply(reply.ticket.waits, reply.outcome);
-            }
-            for handed in outbox.handed.drain(..) {
-                self.take_handed(handed);
-            }
+            take_each(&mut outbox.cut, |id| self.cut(id));
+            take_each(&mut outbox.replies, |reply| self.reply(reply.ticket.waits, reply.outcome));
+            take_each(&mut outbox.handed, |handed| _ = self.take_handed(handed));
             if std::mem::take(&mut outbox.has_recovered) {
                 self.handle_recovered();
             }
         });
         self.resume_histories();
-        self.resume_ticks();
     }
 
     fn send_posts(&self, outbox: &mut Outbox) {
@@ -291,6 +329,14 @@ const HEARTBEAT_PARTS: u32 = broky_delivery::HEARTBEAT_SLOTS as u32;
 /// known ones.
 const EXPIRY_PAUSE_MIN: Duration = Duration::from_millis(10);
 const EXPIRY_PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// Empties a list of actions. Most lists are empty, and then cost less than with `drain` alone.
+#[inline]
+fn take_each<T>(actions: &mut Vec<T>, carry_out: impl FnMut(T)) {
+    if !actions.is_empty() {
+        actions.drain(..).for_each(carry_out);
+    }
+}
 
 /// Runs a closure on drop. A task uses it to clean up when the task ends or is aborted.
 struct OnDrop<F: Fn()>(F);

@@ -1,17 +1,22 @@
 //! Holds the shard of a worker, collects the actions that the shard requests, and schedules flushes.
 
+use std::sync::OnceLock;
+use std::task::{Context, Waker};
+
 use atomic_refcell::{AtomicRef, AtomicRefCell, AtomicRefMut};
 use broky_shard::{Outbox, Shard};
-use tokio::sync::Notify;
 
-use crate::threads::Flag;
+use crate::threads::{Flag, is_last_ready};
 
 pub(super) struct OwnShard {
     shard: AtomicRefCell<Shard>,
     /// Actions that the shard has requested since the last [`OwnShard::take_actions`].
     outbox: AtomicRefCell<Outboxes>,
     is_flush_due: Flag,
-    flush_due: Notify,
+    /// Whether the running task will look at `is_flush_due` itself.
+    is_flush_held: Flag,
+    /// Wakes the task that flushes.
+    flusher: OnceLock<Waker>,
 }
 
 /// An outbox is large, so it changes hands in a box, and is used again.
@@ -28,7 +33,8 @@ impl OwnShard {
             shard: AtomicRefCell::new(shard),
             outbox: AtomicRefCell::new(Outboxes { current: Box::new(out), spare: Vec::new() }),
             is_flush_due: Flag::default(),
-            flush_due: Notify::new(),
+            is_flush_held: Flag::default(),
+            flusher: OnceLock::new(),
         }
     }
 
@@ -66,17 +72,46 @@ impl OwnShard {
         self.outbox.borrow_mut().spare.push(outbox);
     }
 
-    /// Schedules a flush of the open blocks. It runs after the tasks that are ready now.
-    pub(super) fn request_flush(&self) {
+    /// Schedules a flush, if the shard needs one. It runs after the tasks that are ready now. Returns whether one is due.
+    #[inline]
+    pub(super) fn request_flush(&self) -> bool {
         if !self.is_flush_due.get() && self.read().needs_flush() {
             self.is_flush_due.set(true);
-            self.flush_due.notify_one();
+            if !self.is_flush_held.get() {
+                self.wake_flusher();
+            }
         }
+        self.is_flush_due.get()
     }
 
-    /// Waits until a flush is due.
-    pub(super) async fn flush_due(&self) {
-        self.flush_due.notified().await;
+    /// Runs `work`. Also returns whether the caller must flush now: `work` has requested that, and no other task is ready.
+    #[inline]
+    pub(super) fn hold_flush<T>(&self, work: impl FnOnce() -> T) -> (T, bool) {
+        let was_due = self.is_flush_due.get();
+        self.is_flush_held.set(true);
+        let done = work();
+        self.is_flush_held.set(false);
+        if was_due || !self.is_flush_due.get() {
+            return (done, false);
+        }
+        let is_next = is_last_ready();
+        if is_next {
+            self.is_flush_due.set(false)
+        } else {
+            self.wake_flusher()
+        }
+        (done, is_next)
+    }
+
+    fn wake_flusher(&self) {
+        self.flusher.get().into_iter().for_each(Waker::wake_by_ref);
+    }
+
+    /// Whether a flush was requested since the latest call. Each later request wakes the first caller.
+    pub(super) fn take_flush_request(&self, cx: &Context<'_>) -> bool {
+        self.flusher.get_or_init(|| cx.waker().clone());
+        let is_due = self.is_flush_due.get();
         self.is_flush_due.set(false);
+        is_due
     }
 }

@@ -19,7 +19,10 @@ use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 
 use super::Worker;
 use super::slice::TimeSlice;
-use crate::threads::{Cell, OwnedTask, spawn};
+use crate::threads::{Cell, OwnedTask, give_way, spawn};
+
+/// After such a request, the thread looks for input. Without followers, the owner's next request would follow at once.
+const LARGE_REQUEST_BYTES: usize = 256 << 10;
 
 /// The access to one kind of owners at a worker.
 pub(super) trait Owner: Clone + Send + Sync + 'static {
@@ -127,6 +130,7 @@ impl<Ticket: Copy> Wake for Enqueue<Ticket> {
 }
 
 fn push<O: Owner>(owner: O, ticket: O::Ticket, route: Route, request: Bytes) {
+    let is_large = request.len() >= LARGE_REQUEST_BYTES;
     let pushed = match route {
         Route::Leaders(user) => owner.worker().push_checked(user, request),
         Route::InEpoch { epoch, is_limited } => {
@@ -139,6 +143,9 @@ fn push<O: Owner>(owner: O, ticket: O::Ticket, route: Route, request: Bytes) {
             Ok(mut pushed) => Ok(poll_fn(|cx| pushed.poll(cx)).await),
             Err(refusal) => Err(refusal),
         };
+        if is_large {
+            give_way().await;
+        }
         owner.handle_pushed(ticket, outcome);
     });
 }

@@ -24,11 +24,12 @@ use tokio::sync::Notify;
 
 use super::bulk::{Intake, SmallTraffic};
 use super::request_bytes::RequestBytes;
-use super::{Gauge, Held, ToWorker, Worker, WorkerConfig, now_unix_ns};
+use super::{Gauge, Held, ToWorker, Worker, WorkerConfig, now_unix_ns, take_each};
 use crate::access::User;
 use crate::latency::Timer;
 use crate::process_memory::Reservation;
 use crate::shortages::Cause;
+use crate::threads::Cell;
 
 /// A request with messages that have no outcome yet.
 struct Request {
@@ -47,12 +48,17 @@ struct Request {
 pub(crate) struct Pushes {
     message_bytes_max: usize,
     router: AtomicRefCell<Router>,
+    /// Empty lists for the router's actions. Carrying out an action can cause further ones.
+    #[expect(clippy::vec_box, reason = "only the boxes move")]
+    spare_routed: AtomicRefCell<Vec<Box<Routed>>>,
     /// Wakes the task that resends messages to new leaders.
     rerouting: Notify,
     requests: Arc<AtomicRefCell<Slab<Request>>>,
     /// Tracks and limits the total size of the requests that wait for an outcome from other shards or nodes.
     pub(crate) bytes: RequestBytes,
     pub(super) small_traffic: SmallTraffic,
+    /// Before this time, [bulk](super::bulk) does not wait for room.
+    pub(super) waits_for_room_from: Cell<Instant>,
     pub(super) timer: Timer,
 }
 
@@ -62,10 +68,12 @@ impl Pushes {
         Self {
             message_bytes_max: config.message_bytes_max,
             router: AtomicRefCell::new(Router::new(shard.me, shard.vbuckets)),
+            spare_routed: AtomicRefCell::default(),
             rerouting: Notify::new(),
             requests: Arc::default(),
             bytes: config.in_transit.waiting.clone(),
             small_traffic: config.in_transit.small_traffic.clone(),
+            waits_for_room_from: Cell::new(Instant::now()),
             timer: Timer::default(),
         }
     }
@@ -279,23 +287,24 @@ impl Worker {
     /// Runs an operation on the router, and carries out the actions that it requests. Returns whether the router has
     /// passed a whole request to the shard, and so keeps no part of it.
     pub(super) fn route(self: &Arc<Self>, decide: impl FnOnce(&mut Router, &mut Routed)) -> bool {
-        let mut routed = Routed::default();
+        let mut routed = self.pushes.spare_routed.borrow_mut().pop().unwrap_or_default();
         decide(&mut self.pushes.router.borrow_mut(), &mut routed);
         let (home, is_whole) = (self.id(), routed.whole.is_some());
-        for reply in routed.outcomes {
-            match reply.ticket.home == home {
-                true => self.reply(reply.ticket.waits, reply.outcome),
-                false => self.act_quickly(|_, out| out.replies.push(reply)),
-            }
+        take_each(&mut routed.outcomes, |reply| match reply.ticket.home == home {
+            true => self.reply(reply.ticket.waits, reply.outcome),
+            false => self.act_quickly(|_, out| out.replies.push(reply)),
+        });
+        if let Some(Whole { ticket, bytes, push }) = &routed.whole {
+            self.store(bytes, push, *ticket);
+            routed.whole = None;
         }
-        if let Some(Whole { ticket, bytes, push }) = routed.whole {
-            self.store(&bytes, &push, ticket);
-        }
-        for Part { id, to, request, push } in routed.parts {
-            match to {
-                Target::Local => self.store(&request, &push, Ticket { home, waits: Waits::Part(id) }),
-                Target::Node(member) => self.forward(member, id, &request, &push),
-            }
+        take_each(&mut routed.parts, |Part { id, to, request, push }| match to {
+            Target::Local => self.store(&request, &push, Ticket { home, waits: Waits::Part(id) }),
+            Target::Node(member) => self.forward(member, id, &request, &push),
+        });
+        // After a failover, the lists can be long.
+        if routed.parts.capacity() + routed.outcomes.capacity() <= SPARE_ACTIONS_MAX {
+            self.pushes.spare_routed.borrow_mut().push(routed);
         }
         if self.pushes.router.borrow().next_timeout().is_some() {
             self.pushes.rerouting.notify_one();
@@ -321,8 +330,12 @@ impl Worker {
     /// Passes a scanned request to the shards of this node that own its messages. Returns whether this worker's shard has
     /// copied all messages, so that nothing holds the request's bytes any more.
     pub(super) fn hand_out(self: &Arc<Self>, request: Bytes, push: Push, how: (Waits, Handling)) -> bool {
+        if self.shard.read().owns_all(&push) {
+            let (waits, handling) = how;
+            return self.take_handed(Handed { ticket: Ticket { home: self.id(), waits }, handling, request, push });
+        }
         let messages = push.entries.len();
-        let Some(own) = self.act_quickly(|shard, out| shard.hand_out(request, push, how, out)) else { return false };
+        let Some(own) = self.pass_on(|shard, out| shard.hand_out(request, push, how, out)) else { return false };
         let has_all = own.push.entries.len() == messages;
         self.take_handed(own) && has_all
     }
@@ -330,7 +343,9 @@ impl Worker {
     /// Takes the messages of a request that belong to this worker's shard. Returns whether the shard has copied them all.
     pub(super) fn take_handed(self: &Arc<Self>, Handed { ticket, handling, request, push }: Handed) -> bool {
         match handling {
-            Handling::Route => self.route(|router, out| router.push(|| self.peers.now(), ticket, request, push, out)),
+            Handling::Route => {
+                self.route(|router, out| router.push(|| self.peers.task_time(), ticket, request, push, out))
+            }
             Handling::Refuse => {
                 self.hub.shortages.note(Cause::Overload);
                 self.route(|router, out| router.refuse(ticket, push, "too many pushes wait for their outcome", out))
@@ -352,7 +367,7 @@ impl Worker {
         match waits {
             Waits::Request(key) => self.pushes.handle_outcome(key, outcome),
             Waits::Part(id) => {
-                self.route(|router, out| router.handle_outcome(self.peers.now(), id, outcome, out));
+                self.route(|router, out| router.handle_outcome(self.peers.task_time(), id, outcome, out));
             }
             Waits::Forwarded(key) => self.forwards.handle_outcome(key, outcome),
         }
@@ -366,6 +381,9 @@ const ANSWER_BYTES: usize = 96;
 const ROUTED_BYTES: usize = 256;
 /// With shorter messages on average, a request takes far more memory than its traffic shows.
 const DENSE_BYTES: usize = 16;
+
+/// The most room for actions that a spare list of the router keeps.
+const SPARE_ACTIONS_MAX: usize = 256;
 
 /// The shortest pause between two attempts to resend messages.
 const REROUTE_MIN: Duration = Duration::from_millis(1);

@@ -56,7 +56,13 @@ impl Worker {
 
     /// The next frame for a subscription. When no frame is ready, the reader's task wakes as soon as there is one.
     pub(crate) fn poll_subscription(self: &Arc<Self>, id: ReaderId, cx: &Context<'_>) -> Poll<Next> {
-        let poll = self.act_quickly(|shard, out| shard.poll_subscription(&|| self.cluster_time.now_ns(), id, out));
+        let (poll, has_posts) = self
+            .shard
+            .change(|shard, out| (shard.poll_subscription(&|| self.cluster_time.now_ns(), id, out), out.has_posts()));
+        if has_posts {
+            self.dispatch();
+            self.follow_up();
+        }
         self.resume_histories();
         match poll {
             delivery::Poll::Frame(frame) => {

@@ -47,7 +47,7 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Arc<Worker> {
         in_transit: InTransit::new(Budget::SHARD_BYTES_MIN),
         client_memory: crate::client_memory::ClientMemory::new(1 << 20),
         message_bytes_max: 1 << 20,
-        inboxes: vec![mpsc::unbounded_channel().0],
+        inboxes: vec![crate::threads::mailbox::open().0],
         topology: watch::channel(TopologyResponse::default()).1,
         map: Arc::new(state.map().clone()),
         to_control: mpsc::unbounded_channel().0,

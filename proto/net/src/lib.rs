@@ -5,6 +5,7 @@
 
 #![deny(missing_docs)]
 
+pub mod dormant;
 #[cfg(feature = "node")]
 pub mod handshakes;
 pub mod http2;

@@ -94,7 +94,7 @@ pub fn scan_push(request: &[u8], message_bytes_max: usize) -> Result<Push, (Erro
         let reason = format!("the request has {} bytes; the limit is {BATCH_BYTES_MAX}", request.len());
         return Err((ErrorCode::BatchTooLarge, reason));
     }
-    let mut push = Push::default();
+    let mut push = Push { entries: Vec::with_capacity(4), ..Push::default() };
     let mut reader = Reader::new(request);
     let mut count = 0_u32;
     while !reader.is_done() {

@@ -182,7 +182,7 @@ pub fn delimited_fields(message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
 
 /// The varint at the start of `bytes`, and its length. The function takes no `&mut Reader`, so that the compiler can
 /// keep the caller's `Reader` in registers.
-fn long_varint(bytes: &[u8]) -> Result<(u64, usize), WireError> {
+pub(super) fn long_varint(bytes: &[u8]) -> Result<(u64, usize), WireError> {
     let mut value = 0_u64;
     for at in 0..VARINT_BYTES_MAX {
         let byte = *bytes.get(at).ok_or(WireError::Truncated)?;

@@ -26,7 +26,7 @@ pub const TS_CLUSTER_LEN: usize = 9;
 
 /// The number of bytes of a varint.
 #[inline]
-fn varint_len(value: u64) -> usize {
+pub(super) fn varint_len(value: u64) -> usize {
     let bits = 64 - (value | 1).leading_zeros() as usize;
     bits.div_ceil(7)
 }

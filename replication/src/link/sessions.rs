@@ -201,6 +201,17 @@ impl Notices {
             high_watermarks: highs.iter().map(|(_, high)| high.0).collect(),
         })
     }
+
+    /// Like [`Notices::take`], but lends the message, so that the next notice needs no allocation.
+    pub fn take_with<T>(&mut self, encode: impl FnOnce(Option<&Committed>) -> T) -> T {
+        let committed = self.take();
+        let encoded = encode(committed.as_ref());
+        if let Some(Committed { seqs, .. }) = committed {
+            self.seqs = seqs;
+            self.seqs.clear();
+        }
+        encoded
+    }
 }
 
 /// One link to a follower.

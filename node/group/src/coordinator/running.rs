@@ -182,6 +182,7 @@ impl Running {
         self.dead_letters.add(batch, &mut self.out.dead_letters);
         let timers = [
             jobs_at,
+            self.store.share(cx, &mut self.group),
             self.store.turn(cx, false),
             self.dead_letters.turn(cx, &self.group),
             self.source.turn(cx, &self.group),

@@ -24,6 +24,8 @@ pub(super) struct Store {
     writer: Writer<Ticket>,
     /// The names of the batch's records with newly saved messages.
     chunks: Vec<String>,
+    /// Those of committed batches, until the jobs share their memory. That takes one step for each.
+    unshared: Vec<String>,
 }
 
 /// The pauses between two attempts to push records or dead letters. They grow, because thousands of groups can fail at once.
@@ -48,7 +50,7 @@ impl Batch {
 
 impl Store {
     pub(super) fn new(epoch: Epoch, positions: Positions) -> Self {
-        Self { positions, writer: Writer::new(epoch, backoff()), chunks: Vec::new() }
+        Self { positions, writer: Writer::new(epoch, backoff()), chunks: Vec::new(), unshared: Vec::new() }
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -75,6 +77,15 @@ impl Store {
         self.writer.next_timeout(cx.now())
     }
 
+    /// Lets the jobs of one committed chunk share its memory. Returns the time of the next step.
+    pub(super) fn share(&mut self, cx: &Context<'_>, group: &mut Group) -> Option<Timestamp> {
+        let name = self.unshared.pop()?;
+        if let Some(record) = stored_record(cx.host.shard(), &cx.site.name, name) {
+            group.share_record(&record);
+        }
+        self.unshared.last().map(|_| cx.now())
+    }
+
     /// Handles the outcome of a push, if it is one of records. Tells the group when its whole batch is committed.
     ///
     /// # Errors
@@ -89,8 +100,7 @@ impl Store {
         let Some(committed) = self.writer.handle_pushed(cx.now(), id, outcome) else { return Ok(()) };
         committed?;
         if self.is_idle() {
-            let stored = self.chunks.drain(..).filter_map(|name| stored_record(cx.host.shard(), &cx.site.name, name));
-            stored.for_each(|record| group.share_record(&record));
+            self.unshared.append(&mut self.chunks);
             group.handle_stored();
         }
         Ok(())

@@ -92,6 +92,9 @@ impl Stored {
         let mut out = Outbox::default();
         self.group.await_batch();
         self.group.flush(self.now, &mut out);
+        while self.group.is_preparing() {
+            self.group.flush(self.now, &mut out);
+        }
         self.group.check_invariants();
         assert!(out.assignments.is_empty() || out.is_fenced);
         let mut left = records;

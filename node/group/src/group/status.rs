@@ -121,6 +121,12 @@ impl Group {
         self.jobs.has_expiries()
     }
 
+    /// Whether a batch of records is due, and needs a further [flush](Group::flush).
+    #[must_use]
+    pub fn is_preparing(&self) -> bool {
+        self.progress.is_preparing()
+    }
+
     /// Whether the stored state is complete: no record is outdated, and none waits for its commit.
     #[must_use]
     pub fn is_stored(&self) -> bool {

@@ -34,6 +34,15 @@ pub const CURSORS_WAIT: Duration = Duration::from_millis(150);
 /// One batch of records has about this many bytes of new chunks: 2 MiB.
 const BATCH_BYTES: usize = 2 << 20;
 
+/// The new chunks of the next batch. Each takes a step, because a whole batch would stall the node's other clients.
+#[derive(Default)]
+pub(super) struct Prepared {
+    records: Vec<BacklogRecord>,
+    bytes: usize,
+    /// Whether the batch saves jobs whatever their age.
+    takes_young: bool,
+}
+
 impl ProgressStore {
     /// Records that the state of a job has changed, so that a later batch stores it.
     #[inline]
@@ -95,7 +104,7 @@ impl ProgressStore {
             return None;
         }
         // Unsaved jobs can keep the coordinator from reading, so they do not wait for the interval.
-        if limit.must_save(jobs) || self.is_awaited {
+        if limit.must_save(jobs) || self.is_awaited || self.is_preparing() {
             return Some(Timestamp::default());
         }
         if self.is_roster_dirty || self.is_clock_dirty || !self.dirty.is_empty() || self.chunks.is_dirty() {
@@ -109,6 +118,25 @@ impl ProgressStore {
         if self.vbuckets.has_moved() {
             self.cursors_at.get_or_insert(now.plus(CURSORS_WAIT));
         }
+    }
+
+    /// Whether the next batch has some of its chunks, and waits for a further step.
+    pub(crate) fn is_preparing(&self) -> bool {
+        !self.prepared.records.is_empty()
+    }
+
+    /// Adds a chunk to the batch that is due. Returns whether it has all that it needs, so that it can begin.
+    pub(crate) fn prepare_batch(&mut self, jobs: &mut Jobs, limit: &Limit) -> bool {
+        self.prepared.takes_young |= limit.has_too_many_unsaved(jobs);
+        if !limit.may_save() {
+            return true;
+        }
+        let takes_young = |this: &Self| this.prepared.takes_young || this.saves_all || this.has_unsaved_enqueued();
+        let keys = self.take_unsaved(jobs, takes_young(self));
+        if !keys.is_empty() {
+            self.save(&keys, jobs);
+        }
+        self.prepared.bytes >= BATCH_BYTES || jobs.next_to_save(takes_young(self)).is_none()
     }
 
     /// Begins a batch: puts the group's times and its roster into `out`, if they are outdated.
@@ -181,31 +209,30 @@ impl ProgressStore {
     /// Puts the records of the backlog into `out`. Call this before the positions are encoded.
     fn store_chunks(&mut self, jobs: &mut Jobs, limit: &Limit, out: &mut Outbox) {
         out.saved.append(&mut self.chunks.repairs);
-        let takes_young = limit.has_too_many_unsaved(jobs);
         let saves_all = std::mem::take(&mut self.saves_all) && limit.may_save();
-        let mut bytes = 0;
-        loop {
-            // No log has an enqueued job, so each batch saves all of them.
-            let must_save = saves_all || self.vbuckets.enqueued().is_some_and(VBucket::has_unsaved);
-            if !must_save && (!limit.may_save() || bytes >= BATCH_BYTES) {
-                break;
-            }
-            let keys = self.take_unsaved(jobs, takes_young || must_save);
+        // No log has an enqueued job, so each batch saves all of them.
+        while saves_all || self.has_unsaved_enqueued() {
+            let keys = self.take_unsaved(jobs, true);
             if keys.is_empty() {
                 break;
             }
-            bytes += self.save(&keys, jobs, out);
+            self.save(&keys, jobs);
         }
         for _ in 0..2 {
             let keys = self.chunks.take_sparse();
             if !keys.is_empty() {
-                self.save(&keys, jobs, out);
+                self.save(&keys, jobs);
             }
         }
+        out.saved.extend(std::mem::take(&mut self.prepared).records);
         self.chunks.store_states(jobs, self.own_clock, &mut out.settled);
         if Bug::ForgetChunks.is_planted() {
             out.saved.clear();
         }
+    }
+
+    fn has_unsaved_enqueued(&self) -> bool {
+        self.vbuckets.enqueued().is_some_and(VBucket::has_unsaved)
     }
 
     /// Takes the jobs for one new chunk from the unsaved ones. With `takes_young`, their age does not matter.
@@ -225,12 +252,11 @@ impl ProgressStore {
         keys
     }
 
-    /// Writes jobs into a new chunk. Returns the size of its record.
-    fn save(&mut self, keys: &[Key<Job>], jobs: &mut Jobs, out: &mut Outbox) -> usize {
+    /// Writes jobs into a new chunk of the next batch.
+    fn save(&mut self, keys: &[Key<Job>], jobs: &mut Jobs) {
         let payload = encode_chunk(keys.iter().map(|key| &jobs[*key]));
-        let bytes = payload.len();
-        self.chunks.create(keys, payload, jobs, self.own_clock, &mut out.saved);
-        bytes
+        self.prepared.bytes += payload.len();
+        self.chunks.create(keys, payload, jobs, self.own_clock, &mut self.prepared.records);
     }
 
     fn store_positions(&mut self, jobs: &Jobs, out: &mut Outbox) {

@@ -33,6 +33,7 @@ use broky_proto::id::{Lineage, Offset, VBucketId};
 use broky_proto::job::ENQUEUED;
 use broky_proto::time::Timestamp;
 
+use self::batches::Prepared;
 pub use self::batches::{CURSORS_WAIT, STORE_INTERVAL};
 use self::chunks::Chunks;
 pub use self::codec::{CHUNK_PREFIX, STATES_PREFIX, SavedMessage, saved_messages};
@@ -55,6 +56,7 @@ const GAP_BYTES: usize = 64;
 pub(crate) struct ProgressStore {
     vbuckets: VBuckets,
     chunks: Chunks,
+    prepared: Prepared,
     gaps: Gaps,
     timeline: Timeline,
 

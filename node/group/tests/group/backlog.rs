@@ -163,7 +163,30 @@ fn next_batch(coordinator: &mut Coordinator) -> Vec<Record> {
     let mut out = Outbox::default();
     coordinator.now = coordinator.now.plus(SAVE_PERIOD);
     coordinator.group.flush(coordinator.now, &mut out);
+    while coordinator.group.is_preparing() {
+        coordinator.group.flush(coordinator.now, &mut out);
+    }
     batch(&out)
+}
+
+#[test]
+fn full_batch_is_encoded_one_chunk_at_a_time() {
+    let mut coordinator = Coordinator::new(&[]);
+    coordinator.push_many(4_000, 1_000);
+    let mut out = Outbox::default();
+    let mut steps = Vec::new();
+    while out.saved.is_empty() {
+        coordinator.now = coordinator.group.next_timeout().unwrap().max(coordinator.now);
+        let before = coordinator.group.record_bytes();
+        coordinator.group.flush(coordinator.now, &mut out);
+        steps.push(coordinator.group.record_bytes() - before);
+        if out.saved.is_empty() && out.has_records() {
+            coordinator.group.handle_stored();
+            out = Outbox::default();
+        }
+    }
+    assert!(steps.iter().all(|bytes| *bytes < 300 << 10), "{steps:?}");
+    assert!(out.saved.iter().map(|record| record.payload.len()).sum::<usize>() >= 2 << 20);
 }
 
 /// A new coordinator that finds `store` and these further records, and has read the log to its end.
@@ -178,6 +201,31 @@ fn continued(from: &Coordinator, records: &[Record]) -> Coordinator {
     }
     coordinator.group.check_invariants();
     coordinator
+}
+
+#[test]
+fn any_part_of_a_batch_keeps_the_unsettled_messages_when_others_are_settled_between_its_steps() {
+    let mut first = Coordinator::new(&[]);
+    first.push_many(130, 20_000);
+    first.join(A, 1, 130).unwrap();
+    first.flush();
+    while !first.group.is_preparing() {
+        first.now = first.now.plus(SAVE_PERIOD);
+        let mut out = Outbox::default();
+        first.group.flush(first.now, &mut out);
+        if out.has_records() {
+            batch(&out).into_iter().for_each(|record| first.store.commit(record));
+            first.group.handle_stored();
+        }
+    }
+    // The whole first chunk, and a part of the second.
+    (0..20).for_each(|offset| first.ack(A, offset));
+    let records = next_batch(&mut first);
+    for committed in 0..=records.len() {
+        let received = BTreeSet::from_iter(continued(&first, &records[..committed]).drain());
+        assert!((20..130).all(|offset| received.contains(&offset)), "{committed} records: {received:?}");
+        assert!(committed < records.len() || received.len() == 110, "{received:?}");
+    }
 }
 
 #[test]

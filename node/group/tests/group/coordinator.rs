@@ -123,6 +123,9 @@ impl Coordinator {
     pub(crate) fn flush(&mut self) -> Outbox {
         let mut out = Outbox::default();
         self.group.flush(self.now, &mut out);
+        while self.group.is_preparing() {
+            self.group.flush(self.now, &mut out);
+        }
         if out.has_records() {
             batch(&out).into_iter().for_each(|record| self.store.commit(record));
             self.group.handle_stored();

@@ -11,7 +11,7 @@ pub(crate) mod census;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
 
 use thiserror::Error;
 
@@ -91,6 +91,7 @@ struct Account {
     /// 0 stands for `None`.
     oldest: AtomicU64,
     census: PublishedCensus,
+    is_short: AtomicBool,
 }
 
 /// When an arena was closed, by the clock of the node's [`Budget`]. The first stamp is 1.
@@ -295,6 +296,26 @@ impl Budget {
         if self.accounts.len() == 1 { self.limit_bytes } else { self.limit_bytes - self.limit_bytes / 8 }
     }
 
+    /// The node may exceed its limit by so much while the shards spare messages in steps. One half is for new arenas, and the other for
+    /// the copies of old ones.
+    #[must_use]
+    pub fn headroom_bytes(&self) -> usize {
+        4 * self.arena_bytes() * self.accounts.len().min(8)
+    }
+
+    /// Whether a shard makes room more slowly than new messages need it. Further ones would soon evict inside their push.
+    #[must_use]
+    pub fn is_short_of_room(&self) -> bool {
+        self.accounts.iter().any(|account| account.is_short.load(Relaxed))
+    }
+
+    pub(crate) fn publish_shortage(&self, shard: ShardId, is_short: bool) {
+        let Some(account) = self.accounts.get(usize::from(shard.0)) else { return };
+        if account.is_short.load(Relaxed) != is_short {
+            account.is_short.store(is_short, Relaxed);
+        }
+    }
+
     /// The memory for the producers that one shard remembers.
     pub(crate) fn producer_bytes_max(&self) -> usize {
         self.share_bytes() / 8
@@ -479,6 +500,13 @@ impl Budget {
         };
         let others = (0..).map(ShardId).zip(self.accounts.iter()).filter(move |(shard, _)| *shard != me);
         others.map(move |(shard, account)| (shard, usage(account)))
+    }
+
+    /// The memory that all shards but `me` use.
+    #[inline]
+    pub(crate) fn used_by_others(&self, me: ShardId) -> usize {
+        let others = self.accounts.iter().enumerate().filter(|(shard, _)| *shard != usize::from(me.0));
+        others.map(|(_, account)| account.used_bytes.load(Relaxed)).sum()
     }
 
     /// The memory of all shards except `me`.

@@ -4,17 +4,15 @@
 //! The checksum of a block only shows that its messages have arrived as the leader sent them. The header must also
 //! describe these messages. Otherwise a log would count offsets for which the follower holds no message.
 
-use broky_proto::data_v1::Replicated;
 use broky_proto::id::VBucketCount;
-use broky_proto::replicate::{PeerError, ReplicatedOrigin, ReplicatedRun, vbucket as vbucket_of};
+use broky_proto::replicate::{PeerError, ReplicatedBlock, ReplicatedOrigin, ReplicatedRun, vbucket as vbucket_of};
 use broky_proto::wire::{stored_messages, stored_position};
 
 use super::InboundError;
 use crate::logs::open_block::Origin;
 
-/// The checked header of a replicated block. Its runs describe the block's messages, and its origins lie within them.
+/// The result of a block's check. The runs of the block describe its messages, and these origins lie within them.
 pub(crate) struct Header {
-    pub(super) runs: Vec<ReplicatedRun>,
     pub(super) origins: Vec<Origin>,
     pub(super) messages: u32,
 }
@@ -30,13 +28,15 @@ struct Sums {
 
 impl Header {
     /// Checks a block against its header.
-    pub(super) fn of(block: &Replicated, vbuckets: VBucketCount) -> Result<Self, InboundError> {
-        block.check()?;
-        let (runs, origins) = (block.runs(vbuckets)?, block.origins()?);
-        let sums = Sums::of_runs(&runs).filter(|sums| Some(*sums) == Sums::of_messages(&block.messages));
+    pub(super) fn of(block: &ReplicatedBlock, vbuckets: VBucketCount) -> Result<Self, InboundError> {
+        block.check(vbuckets)?;
+        let sums = Sums::of_runs(&block.header.runs).filter(|sums| Some(*sums) == Sums::of_messages(&block.messages));
         let Sums { messages, .. } = sums.ok_or(InboundError::Content)?;
-        let origins: Option<Vec<Origin>> = origins.iter().map(|it| origin_within(it, messages)).collect();
-        Ok(Self { runs, origins: origins.ok_or(InboundError::Content)?, messages })
+        let mut origins = Vec::with_capacity(block.header.origins.len());
+        for origin in &block.header.origins {
+            origins.push(origin_within(origin, messages).ok_or(InboundError::Content)?);
+        }
+        Ok(Self { origins, messages })
     }
 }
 

@@ -21,9 +21,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broky_delivery::{ArenaId, Block, Retained, Run};
-use broky_proto::data_v1::{Ack, Attach, Committed, Detached, Reading, Replicated, Synced, to_leader};
+use broky_proto::data_v1::{Ack, Attach, Committed, Detached, Reading, Synced, to_leader};
 use broky_proto::id::{Epoch, Member, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
-use broky_proto::replicate::{PeerError, ReplicatedRun, encode_to_leader, vbucket as vbucket_of};
+use broky_proto::replicate::{
+    BlockHeader, PeerError, ReplicatedBlock, ReplicatedRun, encode_to_leader, vbucket as vbucket_of,
+};
 use broky_proto::time::Timestamp;
 use broky_proto::wire::{stored_messages, stored_position};
 use broky_replication::{Following, ProducerState, Replica, RetryKeys, Role, SequenceRun};
@@ -224,7 +226,7 @@ impl Follower<'_> {
         &mut self,
         id: InboundId,
         leader: Member,
-        block: &Replicated,
+        block: &ReplicatedBlock,
     ) -> Result<Header, InboundError> {
         let header = Header::of(block, self.vbuckets)?;
         if let Some(committed) = &block.committed {
@@ -238,20 +240,13 @@ impl Follower<'_> {
         &mut self,
         id: InboundId,
         leader: Member,
-        block: &Replicated,
-        Header { mut runs, origins, messages }: Header,
+        ReplicatedBlock { seq, header, .. }: ReplicatedBlock,
+        Header { origins, messages }: Header,
         (arena, framed): (ArenaId, Bytes),
         out: &mut Outbox,
     ) -> Result<u64, InboundError> {
-        let whole = Block {
-            framed,
-            runs: merged(&runs),
-            messages,
-            has_system: block.has_system,
-            has_retained: block.has_retained,
-            has_ttl: block.has_ttl,
-            arena,
-        };
+        let BlockHeader { mut runs, has_system, has_retained, has_ttl, is_committed, .. } = header;
+        let whole = Block { framed, runs: merged(&runs), messages, has_system, has_retained, has_ttl, arena };
         let detached = self.detached_runs(leader, &runs);
         let (stored, origins) = if detached.vbuckets.is_empty() {
             (whole, origins)
@@ -261,7 +256,7 @@ impl Follower<'_> {
             let part = part_of(&whole, |vbucket, _| !is_detached(vbucket));
             self.arenas.note_gone(whole.arena);
             detach(id, detached, out);
-            let Some(Part { block: kept, numbers }) = part else { return Ok(block.seq) };
+            let Some(Part { block: kept, numbers }) = part else { return Ok(seq) };
             (kept, origins_of(&origins, &numbers))
         };
         if let Err(error) = self.accept(&runs) {
@@ -269,19 +264,19 @@ impl Follower<'_> {
             return Err(error);
         }
         self.note_producers(&origins, &runs, &stored);
-        if block.is_committed {
+        if is_committed {
             for run in stored.runs.iter() {
                 self.commit_to(leader, run.vbucket, run.end());
             }
         } else {
-            self.from_leaders.link_mut(id).blocks.push_back((block.seq, stored.runs.clone()));
+            self.from_leaders.link_mut(id).blocks.push_back((seq, stored.runs.clone()));
         }
         for run in stored.runs.iter() {
             self.producers.count(self.logs, run.vbucket);
         }
         self.stats.replicated_messages += u64::from(stored.messages);
         self.logs.pending.push(Sealed::new(stored, origins));
-        Ok(block.seq)
+        Ok(seq)
     }
 
     /// Lists the vbuckets in `runs` for which this node does not follow `leader` in the given epoch. The follower
@@ -450,6 +445,9 @@ fn is_following(role: &Role, leader: Member) -> bool {
 /// Merges the offset ranges of the same vbucket: for example, `0..3` and `3..5` become `0..5`. The search for a range
 /// to extend looks back only 16 entries. So the result may still have several ranges of one vbucket.
 fn merged(runs: &[ReplicatedRun]) -> Arc<[Run]> {
+    if let &[ReplicatedRun { vbucket, count, first, .. }] = runs {
+        return [Run { vbucket, count, first }].into();
+    }
     let mut merged: Vec<Run> = Vec::with_capacity(runs.len());
     for run in runs {
         let known = merged.iter_mut().rev().take(16).find(|known| known.vbucket == run.vbucket);

@@ -17,10 +17,10 @@
 //! current start of the leader's log.
 
 use broky_delivery::{Block, Feed};
-use broky_proto::data_v1::{Hole, Ping, ProducerState, Replicated, Synced, SyncedVBucket, to_follower};
+use broky_proto::data_v1::{Hole, Ping, ProducerState, Synced, SyncedVBucket, to_follower};
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{Epoch, Offset, VBucketId};
-use broky_proto::replicate::{ReplicatedRun, encode_block, encode_to_follower};
+use broky_proto::replicate::{BlockHeader, ReplicatedRun, encode_to_follower};
 use broky_proto::time::Timestamp;
 use broky_proto::vbucket_map::VBucketMap;
 use broky_replication::link::{CHUNK_BYTES_MAX, Ends, Pass, Session, Stage, Turn};
@@ -29,7 +29,7 @@ use prost::Message as _;
 use rustc_hash::FxHashMap;
 
 use super::pace::work_of;
-use super::{FRAME_OVERHEAD, Leader, held, note_origins};
+use super::{FRAME_OVERHEAD, Leader, header_of, held};
 use crate::ids::SessionId;
 use crate::logs::block::{PartBuilder, StoredMessage, add_origin, origins_of, stored_of};
 use crate::logs::open_block::Origin;
@@ -57,7 +57,7 @@ pub(crate) enum CatchUp {
 #[derive(Default)]
 struct Chunk {
     part: PartBuilder,
-    meta: Replicated,
+    is_committed: bool,
     runs: Vec<ReplicatedRun>,
     /// The index of each vbucket's newest entry in `runs`.
     run_of: FxHashMap<VBucketId, usize>,
@@ -207,7 +207,7 @@ impl Leader<'_> {
         }
         let tail = self.feed.tail();
         let session = self.leading.session_mut(id);
-        let mut chunk = Chunk { meta: Replicated { is_committed: true, ..Replicated::default() }, ..Chunk::default() };
+        let mut chunk = Chunk { is_committed: true, ..Chunk::default() };
         let mut at = pass.at;
         let (mut looked, mut work) = (0, 0);
         while at < tail && chunk.part.len() < bytes && looked < 4 * CHUNK_BYTES_MAX && self.feed.hole(at).is_none() {
@@ -341,17 +341,12 @@ fn collect(
 }
 
 fn send(session: &mut Session, id: SessionId, now: Timestamp, chunk: Chunk, out: &mut Outbox) {
-    let Chunk { part, mut meta, runs, origins, .. } = chunk;
+    let Chunk { part, is_committed, runs, origins, .. } = chunk;
     let Some(block) = part.finish() else { return };
-    runs.into_iter().for_each(|run| meta.push_run(run));
-    note_origins(&mut meta, &origins);
-    meta.has_system = block.has_system;
-    meta.has_retained = block.has_retained;
-    meta.has_ttl = block.has_ttl;
+    let header = BlockHeader { is_committed, ..header_of(&block, runs, &origins) }.encode();
     let body = block.framed.slice(PREFIX_LEN..);
-    meta.crc32 = crc32fast::hash(&body);
-    meta.seq = session.send(now, body.len(), true, Ends::Runs(block.runs));
-    out.to_followers.push((id, Frame { head: encode_block(&meta, body.len()), body }));
+    let seq = session.send(now, body.len(), true, Ends::Runs(block.runs));
+    out.to_followers.push((id, Frame { head: header.frame(seq, None, body.len()), body }));
 }
 
 pub(crate) fn encode_producer(known: broky_replication::ProducerState) -> ProducerState {

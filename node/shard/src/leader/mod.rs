@@ -18,16 +18,16 @@ mod values;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broky_delivery::{Block, Feed, Retained};
-use broky_proto::data_v1::{Ack, Attach, AttachVBucket, Detached, Ping, Replicated, to_follower};
+use broky_delivery::{Block, Feed, Retained, Run};
+use broky_proto::data_v1::{Ack, Attach, AttachVBucket, Detached, Ping, to_follower};
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{Member, NodeId, UserId, VBucketCount, VBucketId};
 use broky_proto::replicate::{
-    PeerError, ReplicatedOrigin, ReplicatedRun, encode_block, encode_to_follower, vbucket as vbucket_of,
+    BlockHeader, PeerError, ReplicatedOrigin, ReplicatedRun, encode_to_follower, vbucket as vbucket_of,
 };
 use broky_proto::time::Timestamp;
 use broky_proto::vbucket_map::VBucketMap;
-use broky_proto::wire::Push;
+use broky_proto::wire::{EncodedHeader, Push};
 use broky_replication::Replica;
 pub use broky_replication::link::{DepartureReason, LAG_MAX, LinkNotice};
 use broky_replication::link::{Ends, Followers, Session, Stage};
@@ -116,6 +116,11 @@ impl Leading {
         self.sessions.values_mut().filter(|session| session.member == member).for_each(|it| it.node_heard_at = at);
     }
 
+    /// Whether a link is open, and its follower lacks messages or values.
+    pub(crate) fn is_behind(&self, id: SessionId) -> bool {
+        self.sessions.get(&id).is_some_and(|session| !session.is_settled() || session.lacking().next().is_some())
+    }
+
     /// The links whose window is full, and for which pushes wait.
     #[inline]
     pub(crate) fn full_links(&self) -> impl Iterator<Item = SessionId> {
@@ -131,6 +136,9 @@ impl Leading {
 
     /// Replaces the full shares of a follower, and forgets those of closed links.
     pub(crate) fn set_full_shares(&mut self, link: SessionId, ack: &Ack) {
+        if ack.short_shares.is_empty() && self.full_shares.is_empty() {
+            return;
+        }
         let users: Vec<_> =
             ack.short_shares.iter().filter(|share| share.is_full).map(|share| UserId(share.user)).collect();
         self.full_shares.retain(|id, _| *id != link && self.sessions.contains_key(id));
@@ -140,7 +148,7 @@ impl Leading {
     }
 
     pub(crate) fn has_full_follower(&self) -> bool {
-        self.full_shares.keys().any(|id| self.is_open(*id))
+        !self.full_shares.is_empty() && self.full_shares.keys().any(|id| self.is_open(*id))
             || self.full_follower.is_some_and(|full| self.sessions.values().any(|session| session.member == full))
     }
 
@@ -198,12 +206,14 @@ impl Leading {
             let is_answered = session.waits_since().is_none_or(|since| now.since(since) < TICK);
             session.is_synced_throughout() && !session.has_joiners && is_answered
         };
-        self.followers.is_calm() && self.strained_since.is_none() && self.sessions.values().all(is_calm)
+        self.followers.is_calm()
+            && self.strained_since.is_none()
+            && (!self.has_links() || self.sessions.values().all(is_calm))
     }
 
     /// Whether the leader has sent messages to a follower since the last tick.
     pub(crate) fn has_sent_messages(&self) -> bool {
-        self.sessions.values().any(|session| session.has_sent_messages)
+        self.has_links() && self.sessions.values().any(|session| session.has_sent_messages)
     }
 
     /// Whether the followers have acknowledged all frames.
@@ -353,8 +363,9 @@ impl Leader<'_> {
         if self.leading.sessions.is_empty() || self.logs.writers.nodes(set).is_empty() {
             return;
         }
-        let mut meta: Option<Replicated> = None;
+        let mut header = None;
         let nodes = self.logs.writers.nodes(set);
+        sealed.sent = Vec::with_capacity(nodes.len());
         for (id, session) in &mut self.leading.sessions {
             if !nodes.contains(&session.member.node) {
                 continue;
@@ -362,18 +373,18 @@ impl Leader<'_> {
             let is_live = |vbucket| session.stage(vbucket).is_live();
             if session.is_settled() || sealed.block.runs.iter().all(|run| is_live(run.vbucket)) {
                 let block = &sealed.block;
-                let meta = meta.get_or_insert_with(|| meta_of(block, &sealed.origins, &self.logs.replicas));
+                let header = header.get_or_insert_with(|| encode_header(block, &sealed.origins, &self.logs.replicas));
                 let body = block.framed.slice(PREFIX_LEN..);
-                meta.seq = session.send(self.now, body.len(), false, Ends::Runs(block.runs.clone()));
-                meta.committed = session.notices.take();
-                sealed.sent.push((*id, meta.seq));
-                out.to_followers.push((*id, Frame { head: encode_block(meta, body.len()), body }));
+                let seq = session.send(self.now, body.len(), false, Ends::Runs(block.runs.clone()));
+                sealed.sent.push((*id, seq));
+                let head = session.notices.take_with(|committed| header.frame(seq, committed, body.len()));
+                out.to_followers.push((*id, Frame { head, body }));
             } else if let Some(Part { block, numbers }) = part_of(&sealed.block, |vbucket, _| is_live(vbucket)) {
-                let mut meta = meta_of(&block, &origins_of(&sealed.origins, &numbers), &self.logs.replicas);
+                let header = encode_header(&block, &origins_of(&sealed.origins, &numbers), &self.logs.replicas);
                 let body = block.framed.slice(PREFIX_LEN..);
-                meta.seq = session.send(self.now, body.len(), false, Ends::Runs(block.runs));
-                meta.committed = session.notices.take();
-                out.to_followers.push((*id, Frame { head: encode_block(&meta, body.len()), body }));
+                let seq = session.send(self.now, body.len(), false, Ends::Runs(block.runs));
+                let head = session.notices.take_with(|committed| header.frame(seq, committed, body.len()));
+                out.to_followers.push((*id, Frame { head, body }));
             }
         }
     }
@@ -447,30 +458,30 @@ fn send_notice(id: SessionId, session: &mut Session, out: &mut Outbox) {
     }
 }
 
-/// Builds the replication header for a newly sealed block. Each message of such a block has the current epoch of its
+/// Encodes the replication header of a newly sealed block. Each message of such a block has the current epoch of its
 /// vbucket.
-fn meta_of(block: &Block, origins: &[Origin], replicas: &VBucketMap<Option<Replica>>) -> Replicated {
-    let crc32 = crc32fast::hash(block.encoded());
-    let mut meta = Replicated {
+fn encode_header(block: &Block, origins: &[Origin], replicas: &VBucketMap<Option<Replica>>) -> EncodedHeader {
+    let replicated = |run: &Run| {
+        let epoch = held(replicas, run.vbucket).epoch();
+        ReplicatedRun { vbucket: run.vbucket, leader_epoch: epoch, epoch, first: run.first, count: run.count }
+    };
+    header_of(block, block.runs.iter().map(replicated).collect(), origins).encode()
+}
+
+fn header_of(block: &Block, runs: Vec<ReplicatedRun>, origins: &[Origin]) -> BlockHeader {
+    let replicated = |&Origin { first, count, producer, sequence, .. }: &Origin| ReplicatedOrigin {
+        first,
+        count,
+        producer,
+        sequence,
+    };
+    BlockHeader {
+        runs,
+        origins: origins.iter().filter(|origin| origin.producer.0 != 0).map(replicated).collect(),
         has_system: block.has_system,
         has_retained: block.has_retained,
         has_ttl: block.has_ttl,
-        crc32,
-        ..Replicated::default()
-    };
-    for run in block.runs.iter() {
-        let epoch = held(replicas, run.vbucket).epoch();
-        let (vbucket, first, count) = (run.vbucket, run.first, run.count);
-        meta.push_run(ReplicatedRun { vbucket, leader_epoch: epoch, epoch, first, count });
-    }
-    note_origins(&mut meta, origins);
-    meta
-}
-
-/// Adds the producers of the messages to the header of a frame, so that the follower can recognise retries.
-fn note_origins(meta: &mut Replicated, origins: &[Origin]) {
-    for origin in origins.iter().filter(|origin| origin.producer.0 != 0) {
-        let (first, count, producer, sequence) = (origin.first, origin.count, origin.producer, origin.sequence);
-        meta.push_origin(ReplicatedOrigin { first, count, producer, sequence });
+        is_committed: false,
+        crc32: crc32fast::hash(block.encoded()),
     }
 }

@@ -260,12 +260,20 @@ impl OpenBlock {
         })
     }
 
-    /// Reuses the entry list of a sealed block, so that the next block needs no allocation.
-    pub(crate) fn recycle(&mut self, mut entries: Vec<Entry>) {
-        entries.clear();
-        if self.entries.capacity() < entries.capacity() && self.entries.is_empty() {
-            self.entries = entries;
+    /// Reuses the lists of a delivered block, so that the next block needs no allocation.
+    pub(crate) fn recycle(&mut self, entries: Vec<Entry>, origins: Vec<Origin>, waiting: Vec<Waiter>) {
+        reuse(&mut self.entries, entries);
+        reuse(&mut self.waiting, waiting);
+        if let Some(own) = &mut self.origins {
+            reuse(own, origins);
         }
+    }
+}
+
+fn reuse<T>(own: &mut Vec<T>, mut used: Vec<T>) {
+    if own.capacity() < used.capacity() && own.is_empty() {
+        used.clear();
+        *own = used;
     }
 }
 

@@ -51,14 +51,16 @@ impl Pending {
         self.insert(self.blocks.len(), sealed);
     }
 
+    #[inline(always)]
     fn insert(&mut self, at: usize, sealed: Sealed) {
         self.kept.value_bytes += sealed.kept.value_bytes;
         self.kept.record_bytes += sealed.kept.record_bytes;
-        self.blocks.insert(at, sealed);
+        if at == self.blocks.len() { self.blocks.push_back(sealed) } else { self.blocks.insert(at, sealed) }
     }
 
+    #[inline(always)]
     fn remove(&mut self, at: usize) -> Option<Sealed> {
-        let sealed = self.blocks.remove(at)?;
+        let sealed = if at == 0 { self.blocks.pop_front() } else { self.blocks.remove(at) }?;
         self.kept.value_bytes -= sealed.kept.value_bytes;
         self.kept.record_bytes -= sealed.kept.record_bytes;
         Some(sealed)

@@ -4,7 +4,7 @@
 //! sets. So the leader can send the same block to each follower in the set, and the block normally commits as a whole.
 //! A single node has one set. So does a cluster of three nodes with a replication factor of 3.
 
-use broky_delivery::{ArenaId, Entry};
+use broky_delivery::ArenaId;
 use broky_proto::id::{NodeId, VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
 
@@ -116,13 +116,6 @@ impl Writers {
     #[expect(clippy::indexing_slicing, reason = "a set is never taken away")]
     pub(crate) fn nodes(&self, set: SetId) -> &[NodeId] {
         &self.writers[usize::from(set.0)].nodes
-    }
-
-    /// Reuses the entry list of a delivered block, so that the next block needs no allocation.
-    pub(crate) fn recycle(&mut self, entries: Vec<Entry>) {
-        if let Some(writer) = self.writers.iter_mut().find(|writer| writer.vbuckets > 0) {
-            writer.open.recycle(entries);
-        }
     }
 }
 

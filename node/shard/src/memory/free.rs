@@ -6,6 +6,8 @@
 //!
 //! Sparing frees no memory, and the oldest blocks can all be spared. So the shard spares in small steps while it has a reserve.
 //! Without one, it spares a bounded amount, and then evicts from the largest spared histories.
+//!
+//! [`super::ahead`] divides this work into steps.
 
 use super::order::{Evictor, Round, SPARING_PACE};
 use super::{Allocator, apart_bytes, cost};
@@ -14,38 +16,50 @@ use crate::config::ShardConfig;
 use crate::outbox::Outbox;
 use crate::post::Item;
 
-/// The most memory that one call spares when the node has no reserve.
+/// The most memory that one attempt spares when the node has no reserve.
 const URGENT_SPARING_BYTES_MAX: usize = 16 << 20;
 
-/// One call thins spared blocks of at most the size of so many arenas.
+/// One step thins spared blocks of at most the size of so many arenas.
 const THINNED_ARENAS_MAX: usize = 4;
 
 /// The fixed margin of the process covers the allocator's waste for values and groups of this size.
 const COVERED_BYTES: usize = 32 << 20;
 
-/// The state of one call of [`Allocator::free`].
-#[derive(Default)]
-struct Attempt {
+/// Where [`Allocator::evict`] pauses, although the node is above its goal.
+#[derive(Clone, Copy)]
+pub(super) enum Extent {
+    /// As soon as the rest can wait for the chore.
+    Due,
+    /// Like `Due`, but only after it has copied for one step. Without copies, an eviction is quick.
+    StepAndDue,
+    /// After the work of one step.
+    Step,
+    /// Never.
+    Whole,
+}
+
+/// The result of [`Allocator::evict`].
+pub(super) struct Evicted {
+    /// False when the node's limit is still exceeded, and this shard could not make the needed room either.
+    pub(super) fits: bool,
+    pub(super) is_paused: bool,
+}
+
+/// The state of one attempt to reach the goal. It can take several steps.
+#[derive(Default, Debug)]
+pub(super) struct Attempt {
+    /// The size of the blocks that it has spared while the node was above its limit.
     spared_bytes: usize,
-    /// The size of the spared blocks that the call has thinned. It copies their remaining messages.
-    thinned_bytes: usize,
-    /// With this much memory in the shard, the call adds nothing to the memory of the node.
+    /// The size of the spared blocks that the step has thinned. It copies their remaining messages.
+    pub(super) thinned_bytes: usize,
+    /// With this much memory in the shard, the attempt adds nothing to the memory of the node.
     neutral_bytes: usize,
+    /// Whether the attempt is for a new arena, and has not yet asked the other shards for their part.
+    must_ask: bool,
     largest: Round,
 }
 
 impl Allocator<'_> {
-    /// Evicts blocks if the node's memory is full.
-    #[inline]
-    pub(crate) fn enforce_budget(&mut self, out: &mut Outbox) {
-        self.keep_census_fresh();
-        let ShardConfig { memory, shard, .. } = self.config;
-        if memory.sum_of_others(*shard).used_bytes + self.used_bytes() > self.goal_bytes() {
-            self.free(None, out);
-        }
-        self.memory.order.end_step();
-    }
-
     /// Call this regularly, so that the other shards know the histories of a quiet shard.
     pub(crate) fn renew_census(&mut self) {
         if self.memory.order.may_have_changed(self.config) {
@@ -53,71 +67,101 @@ impl Allocator<'_> {
         }
     }
 
-    /// Frees memory at the request of another shard.
-    pub(crate) fn trim(&mut self, out: &mut Outbox) {
+    /// Frees the unused arenas, and allows some sparing. Returns the size to which the spared blocks are to shrink: another shard may
+    /// have made room from its own blocks meanwhile, but these messages go first.
+    pub(super) fn begin_trim(&mut self) -> usize {
         self.memory.arenas.reclaim();
         while self.memory.arenas.release_spare(None) {}
         self.take_census();
-        // The other shard may have made room from its own blocks meanwhile, but these messages go first.
         let arena_bytes = self.config.memory.arena_bytes();
-        let enough = self.delivery.feed().spared_bytes().saturating_sub(arena_bytes);
-        let mut attempt = Attempt::default();
-        while self.delivery.feed().spared_bytes() > enough && self.evict_spared(&mut attempt) {}
-        self.memory.order.allowance_bytes = 2 * arena_bytes;
-        self.free(None, out);
-        self.memory.order.end_step();
-        self.cut_holders(out);
+        self.memory.order.allowance_bytes = self.memory.order.allowance_bytes.max(2 * arena_bytes);
+        self.delivery.feed().spared_bytes().saturating_sub(arena_bytes)
+    }
+
+    /// Evicts spared messages that give way, down to `bytes_max`. Returns false when it has paused.
+    pub(super) fn evict_spared_to(&mut self, bytes_max: usize, extent: Extent, attempt: &mut Attempt) -> bool {
+        while self.delivery.feed().spared_bytes() > bytes_max && self.evict_spared(attempt) {
+            if self.may_pause(extent, self.node_bytes()) {
+                return false;
+            }
+        }
+        true
     }
 
     /// Takes one step towards a lower ceiling. Returns whether another step is due.
     pub(crate) fn give_room(&mut self, out: &mut Outbox) -> bool {
         let before = self.memory.order.waste_bytes;
-        self.trim(out);
+        let spared_bytes_max = self.begin_trim();
+        self.evict_spared_to(spared_bytes_max, Extent::Whole, &mut Attempt::default());
+        let mut attempt = self.begin_attempt(None);
+        self.evict(None, Extent::Whole, &mut attempt, out);
+        self.memory.order.end_step();
+        self.cut_holders(out);
         self.memory.order.waste_bytes > before
+    }
+
+    pub(super) fn begin_attempt(&mut self, need: Option<usize>) -> Attempt {
+        self.memory.arenas.reclaim();
+        if self.memory.order.misses_flood(self.config) {
+            self.take_census();
+        }
+        Attempt { neutral_bytes: self.used_bytes(), must_ask: need.is_some(), ..Attempt::default() }
     }
 
     /// Frees unused arenas, then evicts messages, until the node's memory fits its goal. If `need` is given, an arena
     /// for `need` more bytes has to fit as well. Leaves the rest to other shards when their blocks are older.
-    ///
-    /// Returns false when the node's limit is still exceeded, and this shard could not make room for `need` either.
-    pub(super) fn free(&mut self, need: Option<usize>, out: &mut Outbox) -> bool {
-        self.memory.arenas.reclaim();
+    pub(super) fn evict(
+        &mut self,
+        need: Option<usize>,
+        extent: Extent,
+        attempt: &mut Attempt,
+        out: &mut Outbox,
+    ) -> Evicted {
         let first_block = self.delivery.feed().oldest_recent();
-        if self.memory.order.misses_flood(self.config) {
-            self.take_census();
-        }
         let bytes_before = self.used_bytes();
         let own_growth = need.map_or(0, |need| self.memory.arenas.growth_for(need));
-        let mut attempt = Attempt { neutral_bytes: bytes_before.saturating_sub(own_growth), ..Attempt::default() };
         let mut was_full = false;
-        let (fits, is_full) = loop {
+        let (evicted, is_full) = loop {
             self.publish_usage();
             self.keep_census_fresh();
-            let budget = &self.config.memory;
             let growth = need.map_or(0, |need| self.memory.arenas.growth_for(need));
-            let used = budget.sum_of_others(self.config.shard).used_bytes + self.used_bytes() + growth;
+            let used = self.node_bytes() + growth;
             if used <= self.goal_bytes() {
-                break (true, false);
+                break (Evicted { fits: true, is_paused: false }, false);
             }
             was_full = true;
-            let fits = used + self.memory.order.yielded_bytes <= budget.limit_bytes();
+            if self.may_pause(extent, used) {
+                break (Evicted { fits: true, is_paused: true }, !self.fits(used));
+            }
+            let fits = self.fits(used);
             let has_progress = self.memory.arenas.release_spare(need)
-                || self.evict_spared(&mut attempt)
-                || if fits { self.sweep_in_turn(&mut attempt) } else { self.evict_urgently(&mut attempt) };
+                || self.evict_spared(attempt)
+                || if fits { self.sweep_in_turn() } else { self.evict_urgently(own_growth, attempt) };
             if !has_progress {
                 let is_neutral = growth > 0 && self.used_bytes() + growth <= bytes_before;
-                break (fits || is_neutral, true);
+                break (Evicted { fits: fits || is_neutral, is_paused: false }, true);
             }
         };
         // Not for each block: this can visit all subscriptions, and one arena has thousands of small blocks.
         if self.delivery.feed().oldest_recent() > first_block {
             self.cut_holders(out);
         }
-        // One request for each new arena is enough, and does not flood a stalled shard.
-        if was_full && need.is_some() {
+        // One request for each new arena is enough, and does not flood a stalled shard. The chore asks again at its end.
+        if was_full && attempt.must_ask && (need.is_some() || !evicted.is_paused) {
             self.ask_to_trim(is_full, out);
         }
-        fits
+        evicted
+    }
+
+    /// The memory of all shards.
+    #[inline]
+    pub(super) fn node_bytes(&self) -> usize {
+        self.config.memory.used_by_others(self.config.shard) + self.used_bytes()
+    }
+
+    /// Whether so much memory is within the node's limit.
+    pub(super) fn fits(&self, bytes: usize) -> bool {
+        bytes + self.memory.order.yielded_bytes <= self.config.memory.limit_bytes()
     }
 
     /// Asks the shards with unused arenas, or with spared messages that must go, to free them. With `needs_eviction`, also asks
@@ -137,7 +181,7 @@ impl Allocator<'_> {
     }
 
     /// The memory above which this shard sweeps. The reserve must last while the shard spares messages at its pace.
-    fn goal_bytes(&self) -> usize {
+    pub(super) fn goal_bytes(&self) -> usize {
         let budget = &self.config.memory;
         let to_spare = self.memory.order.own.to_spare;
         // A spared block is up to a quarter larger than the original.
@@ -146,7 +190,7 @@ impl Allocator<'_> {
         goal.saturating_sub(self.memory.order.waste_bytes)
     }
 
-    fn keep_census_fresh(&mut self) {
+    pub(super) fn keep_census_fresh(&mut self) {
         if self.memory.order.is_stale(self.config) {
             self.take_census();
         }
@@ -195,9 +239,9 @@ impl Allocator<'_> {
     }
 
     /// Sweeps one block if this shard has the oldest arena, and may still spare.
-    fn sweep_in_turn(&mut self, attempt: &mut Attempt) -> bool {
+    fn sweep_in_turn(&mut self) -> bool {
         let has_turn = self.config.memory.is_among_oldest(self.memory.arenas.oldest_closed(), self.oldest_elsewhere());
-        has_turn && self.memory.order.allowance_bytes > 0 && self.sweep(attempt)
+        has_turn && self.memory.order.allowance_bytes > 0 && self.sweep()
     }
 
     /// The oldest arena of the other shards. A shard does not count if it would spare all its messages.
@@ -211,13 +255,15 @@ impl Allocator<'_> {
             .min()
     }
 
-    /// Takes one step while the node exceeds its limit.
-    fn evict_urgently(&mut self, attempt: &mut Attempt) -> bool {
-        if attempt.spared_bytes < URGENT_SPARING_BYTES_MAX && self.sweep(attempt) {
+    /// Takes one step while the node exceeds its limit. The shard is about to grow by `growth`.
+    fn evict_urgently(&mut self, growth: usize, attempt: &mut Attempt) -> bool {
+        let before = self.delivery.feed().spared_bytes();
+        if attempt.spared_bytes < URGENT_SPARING_BYTES_MAX && self.sweep() {
+            attempt.spared_bytes += self.delivery.feed().spared_bytes() - before;
             return true;
         }
         // A shard with a flood frees its own excess when it runs again.
-        if self.used_bytes() <= attempt.neutral_bytes && self.oldest_elsewhere().is_some() {
+        if self.used_bytes() + growth <= attempt.neutral_bytes && self.oldest_elsewhere().is_some() {
             return false;
         }
         // Less than an arena would not make room, and can be the whole history of a quiet key. Readers that pin much memory
@@ -226,10 +272,10 @@ impl Allocator<'_> {
         let pinned_bytes = self.memory.arenas.pinned_bytes() + budget.sum_of_others(self.config.shard).pinned_bytes;
         let is_worth_it =
             self.delivery.feed().spared_bytes() > budget.arena_bytes() && pinned_bytes <= budget.limit_bytes() / 4;
-        is_worth_it && self.evictor().evict_largest_spared(&mut attempt.largest) || self.sweep(attempt)
+        is_worth_it && self.evictor().evict_largest_spared(&mut attempt.largest) || self.sweep()
     }
 
-    fn sweep(&mut self, attempt: &mut Attempt) -> bool {
+    fn sweep(&mut self) -> bool {
         // Without a closed arena, a sweep frees only the memory outside the arenas, and readers miss the newest messages.
         if self.memory.arenas.oldest_closed().is_none() && self.memory.apart_bytes < self.config.memory.arena_bytes() {
             return false;
@@ -237,7 +283,6 @@ impl Allocator<'_> {
         let before = self.delivery.feed().spared_bytes();
         let Some(thinned) = self.evictor().sweep() else { return false };
         let spared_bytes = self.delivery.feed().spared_bytes() - before;
-        attempt.spared_bytes += spared_bytes;
         self.memory.order.allowance_bytes = self.memory.order.allowance_bytes.saturating_sub(spared_bytes);
         // A block without messages is a notice of a gap. The shard counted no memory for it.
         if thinned.block.messages > 0 {

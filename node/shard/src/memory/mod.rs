@@ -4,12 +4,13 @@
 //! overhead of each block, the retained values, the consumer groups, and the remembered producers. Retained values may
 //! take a quarter of the budget, and producers an eighth. The records and backlogs of groups have a share of their own.
 //!
-//! [`free`] makes room when the memory is full, and [`order`] decides which messages give way.
+//! [`free`] makes room when the memory is full, [`ahead`] divides that work, and [`order`] decides which messages give way.
 //!
 //! The transport of a stalled reader can still hold evicted blocks. Then the arenas of these blocks still count towards
 //! the budget. When such arenas exceed a quarter of the budget, the shards disconnect the readers that hold the oldest
 //! blocks.
 
+mod ahead;
 pub(crate) mod arena;
 mod free;
 mod order;
@@ -23,10 +24,12 @@ use broky_delivery::{ArenaId, Block, Delivery, Retained};
 use broky_proto::frame::{PREFIX_LEN, prefix};
 use bytes::{BufMut, Bytes, BytesMut};
 
+use self::ahead::{Ahead, OWED_ARENAS_MAX};
 use self::arena::Arenas;
 use self::order::Order;
 use self::producers::ProducerCounts;
 use crate::budget::{Budget, GroupUsage, Usage};
+use crate::chores::Chores;
 use crate::config::ShardConfig;
 use crate::ids::ShardId;
 use crate::logs::Logs;
@@ -54,6 +57,7 @@ pub(crate) struct Memory {
     apart_bytes: usize,
     received: Received,
     pub(crate) order: Order,
+    ahead: Ahead,
     pub(crate) producers: ProducerCounts,
     /// Whether uncommitted blocks may hold retained values.
     pub(crate) has_pending_values: bool,
@@ -80,6 +84,7 @@ impl Memory {
             apart_bytes: 0,
             received: Received::default(),
             order: Order::default(),
+            ahead: Ahead::default(),
             producers: ProducerCounts::new(config.vbuckets, &config.memory),
             has_pending_values: false,
             group_heap_bytes: 0,
@@ -92,7 +97,7 @@ impl Memory {
     pub(crate) fn count_block(&mut self, block: &Block, arena_bytes: usize) {
         self.overhead_bytes += cost(block);
         self.apart_bytes += apart_bytes(block);
-        self.order.note_block(block.framed.len() + block.overhead_bytes(), 2 * arena_bytes);
+        self.order.note_block(block.framed.len() + block.overhead_bytes(), (OWED_ARENAS_MAX + 2) * arena_bytes);
     }
 
     /// Bytes of this shard that count towards the node's budget.
@@ -186,6 +191,7 @@ pub(crate) struct Allocator<'a> {
     pub(crate) readers: &'a mut Readers,
     pub(crate) memory: &'a mut Memory,
     pub(crate) stats: &'a mut ShardStats,
+    pub(crate) chores: &'a mut Chores,
 }
 
 impl Allocator<'_> {
@@ -220,7 +226,7 @@ impl Allocator<'_> {
     /// would trigger this request.
     fn ask_for_group_room(&mut self, out: &mut Outbox) {
         let ShardConfig { memory, shard, .. } = self.config;
-        let used_bytes = memory.sum_of_others(*shard).used_bytes + self.used_bytes();
+        let used_bytes = memory.used_by_others(*shard) + self.used_bytes();
         if used_bytes + self.memory.order.waste_bytes > memory.target_bytes() + memory.arena_bytes() {
             self.ask_to_trim(true, out);
         }

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 
-use broky_delivery::{BlockSeq, Delivery, Feed, Holding, Kind, Thinned, View};
+use broky_delivery::{BlockSeq, Delivery, Feed, Holding, Kind, Thinned, View, Work};
 use broky_proto::id::VBucketId;
 use broky_proto::planted::Bug;
 use broky_proto::vbucket_map::VBucketMap;
@@ -30,6 +30,8 @@ const CENSUS_BYTES_PER_VBUCKET: usize = 64;
 const CHEAP_CENSUS_BYTES_PER_VBUCKET: usize = 8 << 10;
 /// The most unused allowance that a shard keeps for later. It would spend a larger one in one long step.
 const SAVED_ALLOWANCE_BYTES_MAX: usize = 512 << 10;
+/// Taking a block out of the feed is as much work as visiting so many entries.
+const ENTRIES_PER_BLOCK: usize = 4;
 /// A longer step of the clock makes the census stale. It exceeds the time between two heartbeats.
 const TIME_JUMP_NS: u64 = 400_000_000;
 
@@ -58,6 +60,10 @@ pub(crate) struct Order {
     pub(super) yielded_bytes: usize,
     /// The spared histories that give way by the rule.
     regular: Round,
+    /// The work of the present step.
+    pub(super) work: Work,
+    /// The part of `work` that has copied messages.
+    pub(super) copying: Work,
 }
 
 #[derive(Clone, Copy, Default, Debug)]
@@ -260,7 +266,12 @@ impl Evictor<'_> {
 
     fn note_thinned(&mut self, Thinned { kind, block, evicted_messages }: &Thinned) {
         self.order.changed_bytes += block.framed.len() + block.overhead_bytes();
+        self.order.work.count_entries(ENTRIES_PER_BLOCK + block.runs.len());
         if *evicted_messages < block.messages {
+            for work in [&mut self.order.work, &mut self.order.copying] {
+                work.count_messages(block.messages);
+                work.count_copy(block.framed.len());
+            }
             self.config.memory.report_copy(block.framed.len());
         }
         if *kind == Kind::Relayed {

@@ -127,8 +127,10 @@ impl Collector {
 
     /// Adds the outcome of a part of the request. Returns whether every message has an outcome now.
     pub fn take(&mut self, part: PartOutcome) -> bool {
-        self.exceptions.extend(part.exceptions);
-        self.positions.extend(part.positions);
+        if !part.exceptions.is_empty() || !part.positions.is_empty() {
+            self.exceptions.extend(part.exceptions);
+            self.positions.extend(part.positions);
+        }
         self.missing = self.missing.saturating_sub(part.messages);
         self.is_complete()
     }
@@ -160,7 +162,16 @@ impl Collector {
 
     /// The response: every message's outcome once, in order.
     #[must_use]
-    pub fn into_response(mut self) -> v1::PushResponse {
+    #[inline]
+    pub fn into_response(self) -> v1::PushResponse {
+        if !self.exceptions.is_empty() || self.positions.len() > 1 || self.messages == 0 {
+            return self.into_sorted_response();
+        }
+        let all = v1::Outcome { count: self.messages, kind: OutcomeKind::Committed.into(), ..v1::Outcome::default() };
+        v1::PushResponse { outcomes: vec![all], positions: self.positions, repeats: 0 }
+    }
+
+    fn into_sorted_response(mut self) -> v1::PushResponse {
         self.exceptions.sort_unstable_by_key(|exception| exception.index);
         self.positions.sort_unstable_by_key(|position| position.first);
         let mut outcomes: Vec<v1::Outcome> = Vec::with_capacity(1 + 2 * self.exceptions.len().min(64));

@@ -126,6 +126,9 @@ impl Merge {
         }
         let (mut has_yielded, had_pulled) = (false, self.pulled);
         for at in (self.turn..self.sources.len()).chain(0..self.turn) {
+            if self.sources.get(at).is_some_and(Source::is_quiet) {
+                continue;
+            }
             match self.poll_source(at, &mut poll_own, posts) {
                 Poll::Frame(frame) => {
                     self.turn = if at + 1 == self.sources.len() { 0 } else { at + 1 };
@@ -320,6 +323,13 @@ impl Merge {
 }
 
 impl Source {
+    /// Whether a poll of this part would do nothing.
+    #[inline]
+    fn is_quiet(&self) -> bool {
+        let has_news = !self.queue.is_empty() || self.demand != Demand::None;
+        self.own.is_none() && !has_news && self.taken.bytes < REPORT_BYTES
+    }
+
     /// Takes the next result from the queue. Frames behind a milestone stay there.
     fn pop(&mut self, pulled: &mut Option<ShardId>) -> Poll<Framed> {
         let is_open = self.milestone.is_none();

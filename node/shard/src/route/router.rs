@@ -429,28 +429,32 @@ impl Router {
             }
             groups.add(entry, target);
         }
-        let divided = match groups {
+        match groups {
             Groups::One { to, epochs, .. } => {
                 let push = Arc::make_mut(&mut batch.push);
                 (push.epochs, push.rejected) = (epochs, Vec::new());
-                vec![(to, batch)]
+                self.send(to, batch, out);
             }
             Groups::Many(groups) => {
-                groups.into_iter().map(|(to, entries, epochs)| (to, with_entries(&batch, entries, epochs))).collect()
-            }
-        };
-        for (target, part) in divided {
-            let Some(to) = target else {
-                if !part.push.entries.is_empty() {
-                    self.wait(part);
+                for (to, entries, epochs) in groups {
+                    self.send(to, with_entries(&batch, entries, epochs), out);
                 }
-                continue;
-            };
-            self.next += 1;
-            let id = PartId(self.next);
-            out.parts.push(Part { id, to, request: part.bytes.clone(), push: part.push.clone() });
-            self.unanswered.insert(id, (to, part));
+            }
         }
+    }
+
+    #[inline]
+    fn send(&mut self, target: Option<Target>, part: Batch, out: &mut Routed) {
+        let Some(to) = target else {
+            if !part.push.entries.is_empty() {
+                self.wait(part);
+            }
+            return;
+        };
+        self.next += 1;
+        let id = PartId(self.next);
+        out.parts.push(Part { id, to, request: part.bytes.clone(), push: part.push.clone() });
+        self.unanswered.insert(id, (to, part));
     }
 
     /// Calls `change` once for each message of a batch, with the `Traffic` counters of the message's vbucket.

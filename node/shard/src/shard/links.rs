@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use broky_proto::data_v1::{Begin, Detached, Hole, News, Reading, Values, to_follower, to_leader};
+use broky_proto::data_v1::{Begin, Detached, Hole, News, Reading, Values, to_leader};
 use broky_proto::id::{Epoch, Lineage, Member, Offset};
-use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
+use broky_proto::replicate::{FromLeader, PeerError, vbucket as vbucket_of};
 use broky_proto::time::Timestamp;
 use broky_replication::link::PING_PERIOD;
 
@@ -113,7 +113,7 @@ impl Shard {
     /// At the end of a catch-up, the leader sends the uncommitted messages, but only from sealed blocks. So this method
     /// flushes before each such end.
     pub(super) fn catch_up(&mut self, id: SessionId, out: &mut Outbox) {
-        if !self.leading.is_open(id) {
+        if !self.leading.is_behind(id) {
             return;
         }
         self.send_values(id, out);
@@ -160,31 +160,32 @@ impl Shard {
         &mut self,
         now: Timestamp,
         id: InboundId,
-        frame: to_follower::Frame,
+        frame: FromLeader,
         out: &mut Outbox,
     ) -> Result<(), InboundError> {
         self.handle_time(now);
         let leader = self.from_leaders.leader_of(id)?;
         let seq = match frame {
-            to_follower::Frame::Attach(attach) => {
+            FromLeader::Attach(attach) => {
                 self.follower().handle_attach(id, attach, out)?;
                 None
             }
-            to_follower::Frame::Begin(begin) => Some(self.handle_begin(id, begin, out)?),
-            to_follower::Frame::Block(block) => {
+            FromLeader::Begin(begin) => Some(self.handle_begin(id, begin, out)?),
+            FromLeader::Block(block) => {
                 let header = self.follower().handle_header(id, leader, &block)?;
-                if block.has_retained {
-                    self.follower().expect_values(id, leader, block.vbuckets.iter().copied(), out)?;
+                if block.header.has_retained {
+                    let vbuckets = block.header.runs.iter().map(|run| run.vbucket.0.into());
+                    self.follower().expect_values(id, leader, vbuckets, out)?;
                 }
                 let copy = self.allocator().keep_copy(&block.messages, out);
-                Some(self.follower().store_block(id, leader, &block, header, copy, out)?)
+                Some(self.follower().store_block(id, leader, block, header, copy, out)?)
             }
-            to_follower::Frame::Synced(synced) => Some(self.follower().handle_synced(leader, synced)?),
-            to_follower::Frame::Committed(committed) => {
+            FromLeader::Synced(synced) => Some(self.follower().handle_synced(leader, synced)?),
+            FromLeader::Committed(committed) => {
                 self.follower().handle_committed(id, leader, &committed)?;
                 None
             }
-            to_follower::Frame::Ping(ping) => {
+            FromLeader::Ping(ping) => {
                 self.handle_holes(leader, &ping.holes, out)?;
                 let has_content = !ping.holes.is_empty() || !ping.values.is_empty();
                 self.follower().expect_values(id, leader, ping.values.iter().map(|entry| entry.vbucket), out)?;

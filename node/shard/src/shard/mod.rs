@@ -322,8 +322,8 @@ impl Shard {
 
     #[inline]
     fn allocator(&mut self) -> Allocator<'_> {
-        let Self { config, logs, delivery, readers, memory, stats, .. } = self;
-        Allocator { config, logs, delivery, readers, memory, stats }
+        let Self { config, logs, delivery, readers, memory, stats, chores, .. } = self;
+        Allocator { config, logs, delivery, readers, memory, stats, chores }
     }
 
     #[inline]

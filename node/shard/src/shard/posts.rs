@@ -1,10 +1,11 @@
 //! The entry points for the [posts](crate::post) between the workers of a node, and for [chores](crate::chores).
 
-use broky_proto::wire::Push;
+use broky_proto::wire::{Entry, Push};
 use bytes::Bytes;
 
 use super::Shard;
 use crate::chores::Chore;
+use crate::config::ShardConfig;
 use crate::ids::{ShardId, Ticket, Waits};
 use crate::memory::Heap;
 use crate::outbox::Outbox;
@@ -12,6 +13,15 @@ use crate::post::{Handed, Handling, Item, Post};
 use crate::route::divide::divide;
 
 impl Shard {
+    /// Whether a request has messages, and this shard owns all of them. Then it needs no [`Shard::hand_out`].
+    #[inline]
+    #[must_use]
+    pub fn owns_all(&self, push: &Push) -> bool {
+        let ShardConfig { shard, shards, vbuckets, .. } = self.config;
+        let is_own = |entry: &Entry| ShardId::of(vbuckets.vbucket_of(entry.token), shards) == shard;
+        !push.entries.is_empty() && (shards == 1 && shard == ShardId(0) || push.entries.iter().all(is_own))
+    }
+
     /// Divides a scanned request among the shards that own its messages. Returns the messages of this shard, and posts
     /// the others. All outcomes arrive in [`Outbox::replies`], with `waits` in their ticket.
     pub fn hand_out(
@@ -40,25 +50,36 @@ impl Shard {
     /// any other action. Afterwards, `out.wake` and `out.replies` concern only this worker.
     ///
     /// `cluster_ns` reads the cluster clock.
-    pub fn take_posts(&mut self, cluster_ns: &dyn Fn() -> i64, out: &mut Outbox) -> Vec<(ShardId, Post)> {
+    #[inline]
+    pub fn take_posts<'a>(
+        &mut self,
+        cluster_ns: &dyn Fn() -> i64,
+        out: &'a mut Outbox,
+    ) -> impl Iterator<Item = (ShardId, Post)> + use<'a> {
+        self.complete(cluster_ns, out);
+        out.posts.take(self.config.shard)
+    }
+
+    fn complete(&mut self, cluster_ns: &dyn Fn() -> i64, out: &mut Outbox) {
         self.memory.order.offer_time(cluster_ns);
         if !out.woken_parts.is_empty() {
             self.poster().serve_woken_parts(cluster_ns, out);
         }
         self.chores.defer_delivery(&self.delivery, out);
-        if out.replies.is_empty() && out.posts.is_empty() {
-            return Vec::new();
-        }
         let from = self.config.shard;
+        if out.replies.iter().all(|reply| reply.ticket.home == from) {
+            return;
+        }
         // Replies come last, so that a worker's readers can see a message before its producer gets the answer.
         for reply in out.replies.extract_if(.., |reply| reply.ticket.home != from) {
             out.posts.send(reply.ticket.home, Item::Reply(reply));
         }
-        out.posts.take(from)
     }
 
     /// Handles the messages of another worker of this node. `cluster_ns` reads the cluster clock.
-    pub fn handle_post(&mut self, cluster_ns: &dyn Fn() -> i64, Post { from, items }: Post, out: &mut Outbox) {
+    pub fn handle_post(&mut self, cluster_ns: &dyn Fn() -> i64, post: Post, out: &mut Outbox) {
+        let is_traffic = post.is_traffic();
+        let Post { from, items } = post;
         for item in items {
             match item {
                 Item::Push(handed) => out.handed.push(handed),
@@ -70,7 +91,9 @@ impl Shard {
                 Item::SessionBytes(bytes) => self.allocator().count_heap(Heap::Sessions(from), bytes, out),
             }
         }
-        self.settle_subscriptions(out);
+        if !is_traffic {
+            self.settle_subscriptions(out);
+        }
     }
 
     /// Handles the shard's post to itself.
@@ -90,6 +113,7 @@ impl Shard {
             Some(Chore::AnswerPull(id, pull)) => self.poster().answer_pull(cluster_ns, id, pull, out),
             Some(Chore::SendValues(id)) => self.send_values(id, out),
             Some(Chore::FreeValues) => self.free_dropped_values(out),
+            Some(Chore::MakeRoom) => self.allocator().make_room(out),
             Some(Chore::Delivery) => {
                 self.delivery.step(&mut out.woken_parts);
                 self.allocator().count_interests(out);

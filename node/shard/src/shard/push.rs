@@ -249,14 +249,17 @@ impl Shard {
     }
 
     fn deliver_as(&mut self, kind: Kind, sealed: Sealed, out: &mut Outbox) {
-        let Sealed { block, mut entries, waiting, .. } = sealed;
+        let Sealed { block, mut entries, origins, waiting, .. } = sealed;
         if block.has_retained {
             self.retainer().retain(block.encoded(), out);
         }
+        let set = block.runs.first().map(|run| self.logs.writers.set_of(run.vbucket));
         self.feeder().append_committed(kind, block, &mut entries, out);
-        self.logs.writers.recycle(entries);
-        for waiter in waiting {
+        for waiter in &waiting {
             self.logs.replies.done(waiter.reply, &mut out.replies);
+        }
+        if let Some(set) = set {
+            self.logs.writers.open(set).recycle(entries, origins, waiting);
         }
     }
 }

@@ -69,6 +69,9 @@ impl Shard {
 
     /// Returns the next frame for a subscription, or the reason why there is none. After [`Poll::Pending`], poll again
     /// when [`Outbox::wake`] lists the subscription. `cluster_ns` reads the cluster clock.
+    ///
+    /// Its only actions are [posts](Outbox::has_posts).
+    #[inline]
     pub fn poll_subscription(&mut self, cluster_ns: &dyn Fn() -> i64, id: ReaderId, out: &mut Outbox) -> Poll {
         self.readers.poll(&mut self.delivery, cluster_ns, id, out)
     }

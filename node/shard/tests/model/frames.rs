@@ -1,11 +1,12 @@
 //! Tests that a follower rejects a faulty block before it changes anything.
 
-use broky_proto::data_v1::{Committed, Replicated, to_follower};
+use broky_proto::data_v1::{Committed, Replicated, ToFollower, to_follower};
 use broky_proto::replicate::decode_to_follower;
 use broky_proto::time::Timestamp;
 use broky_proto::v1;
 use broky_replication::Log;
 use broky_shard::{InboundError, InboundId, ValueLimit};
+use prost::Message as _;
 
 use crate::pair::{Pair, body, message, store};
 use crate::world::MEMORY_BYTES;
@@ -38,12 +39,15 @@ fn next_block(keys: usize) -> (Pair, Replicated) {
     store(&mut pair.leader, ValueLimit::Enforced, &request, |_| {}, &mut pair.outs[0]);
     pair.leader.flush(&mut pair.outs[0]);
     let (_, frame) = pair.outs[0].to_followers.pop().unwrap();
-    let to_follower::Frame::Block(block) = decode_to_follower(body(&frame)).unwrap() else { panic!("no block") };
+    let Some(to_follower::Frame::Block(block)) = ToFollower::decode(body(&frame)).unwrap().frame else {
+        panic!("no block")
+    };
     (pair, *block)
 }
 
 fn receive(pair: &mut Pair, block: Replicated) -> Result<(), InboundError> {
-    let frame = to_follower::Frame::Block(Box::new(block));
+    let encoded = ToFollower { frame: Some(to_follower::Frame::Block(Box::new(block))) }.encode_to_vec();
+    let frame = decode_to_follower(encoded.into())?;
     pair.other.handle_to_follower(Timestamp::default(), InboundId(0), frame, &mut pair.outs[1])
 }
 

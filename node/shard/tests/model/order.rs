@@ -1,8 +1,10 @@
 //! Tests which messages give way when the memory is full.
 
+use std::collections::VecDeque;
+
 use broky_proto::id::{Token, VBucketId};
 use broky_proto::v1;
-use broky_shard::{Outbox, ValueLimit};
+use broky_shard::{Outbox, Post, ShardId, ValueLimit};
 
 use crate::pair::{message, store};
 use crate::world::{COPIED_BYTES, World};
@@ -11,21 +13,21 @@ const PAYLOAD_BYTES: usize = 16_000;
 const VBUCKETS: u16 = 16;
 
 /// A node whose clock lies after each time to live. Amounts are percent of its memory.
-struct Node(World);
+struct Node(World, VecDeque<(ShardId, Post)>);
 
 impl Node {
     fn all() -> [Self; 2] {
-        [1, 2].map(|shards| Self(World::new(shards, VBUCKETS.into(), 256 << 10)))
+        [1, 2].map(|shards| Self(World::new(shards, VBUCKETS.into(), 256 << 10), VecDeque::new()))
     }
 
     /// With many vbuckets, a census is rarer.
     fn wide() -> Self {
-        Self(World::new(1, 1_024, 256 << 10))
+        Self(World::new(1, 1_024, 256 << 10), VecDeque::new())
     }
 
     /// A node with 128 MiB, and so with larger arenas.
     fn large() -> Self {
-        Self(World::with_memory(1, VBUCKETS.into(), 256 << 10, 128 << 20))
+        Self(World::with_memory(1, VBUCKETS.into(), 256 << 10, 128 << 20), VecDeque::new())
     }
 
     fn memory_bytes(&self) -> usize {
@@ -53,13 +55,27 @@ impl Node {
         if request.messages.is_empty() {
             return;
         }
+        self.store_only(shard, request);
+        while self.take_post() {}
+        self.0.shards[shard].check_invariants();
+    }
+
+    fn store_only(&mut self, shard: usize, request: &v1::PushRequest) {
         let mut out = Outbox::default();
         store(&mut self.0.shards[shard], ValueLimit::Enforced, request, |_| {}, &mut out);
         self.0.shards[shard].flush(&mut out);
-        for (to, post) in self.0.shards[shard].take_posts(&|| i64::MAX, &mut out) {
-            self.0.shards[usize::from(to.0)].handle_post(&|| i64::MAX, post, &mut Outbox::default());
-        }
-        self.0.shards[shard].check_invariants();
+        out.replies.clear();
+        self.1.extend(self.0.shards[shard].take_posts(&|| i64::MAX, &mut out));
+    }
+
+    /// Passes the oldest post to its shard. Returns false when there is none.
+    fn take_post(&mut self) -> bool {
+        let Some((to, post)) = self.1.pop_front() else { return false };
+        let shard = &mut self.0.shards[usize::from(to.0)];
+        let mut out = Outbox::default();
+        shard.handle_post(&|| i64::MAX, post, &mut out);
+        self.1.extend(shard.take_posts(&|| i64::MAX, &mut out));
+        true
     }
 
     fn kept(&self, vbucket: u16) -> usize {
@@ -158,12 +174,70 @@ fn small_push_spares_little_at_a_large_node() {
     node.push(&[1], 10, 0);
     let request = v1::PushRequest { messages: vec![message("flood", 60_000)], ..v1::PushRequest::default() };
     for _ in 0..2_200 {
-        let before = spared(&node);
-        node.store(0, &request);
-        // The saved allowance, eight times the push, and the rest of a block.
-        assert!(spared(&node) < before + (1_280 << 10), "one step has spared {} bytes", spared(&node) - before);
+        let mut before = spared(&node);
+        node.store_only(0, &request);
+        loop {
+            assert!(spared(&node) < before + (640 << 10), "one step has spared {} bytes", spared(&node) - before);
+            before = spared(&node);
+            if !node.take_post() {
+                break;
+            }
+        }
     }
     assert!(spared(&node) > 12 << 20, "{} bytes are spared", spared(&node));
+}
+
+/// Fills a node under many keys, and then floods one. Returns the most bytes that a push has copied, and that a post has.
+fn flood_full_node(mut node: Node, waits_for_room: bool) -> (usize, usize) {
+    let memory_bytes = node.memory_bytes();
+    let keys = (0..1_000).map(|key| format!("{key}")).cycle();
+    let count = node.0.shards[0].config().vbuckets;
+    let mut batches = vec![Vec::new(); node.0.shards.len()];
+    let shard_of = |key: &str, shards| usize::from(count.vbucket_of(Token::of(b"", key.as_bytes())).0) % shards;
+    for key in keys.take(memory_bytes / 1_000) {
+        let shard = shard_of(&key, batches.len());
+        batches[shard].push(message(&key, 1_000));
+        if batches[shard].len() == 64 {
+            node.store(shard, &v1::PushRequest { messages: std::mem::take(&mut batches[shard]), ..Default::default() });
+        }
+    }
+    let request = v1::PushRequest { messages: vec![message("flood", 1_000); 64], ..v1::PushRequest::default() };
+    let (mut in_push, mut in_post, mut total) = (0, 0, 0);
+    COPIED_BYTES.take();
+    for _ in 0..memory_bytes / 8 / 64_000 {
+        node.store_only(shard_of("flood", batches.len()), &request);
+        in_push = in_push.max(COPIED_BYTES.take());
+        let bytes_max = memory_bytes + node.0.shards[0].config().memory.headroom_bytes();
+        assert!(node.0.memory_used() <= bytes_max, "{} bytes are used", node.0.memory_used());
+        while node.take_post() {
+            assert!(node.0.memory_used() <= bytes_max, "{} bytes are used", node.0.memory_used());
+            total += COPIED_BYTES.get();
+            in_post = in_post.max(COPIED_BYTES.take());
+            if !waits_for_room || !node.0.shards[0].config().memory.is_short_of_room() {
+                break;
+            }
+        }
+    }
+    while node.take_post() {}
+    assert!(node.0.memory_used() <= memory_bytes, "{} bytes are used", node.0.memory_used());
+    assert!(total > memory_bytes / 8, "the flood has caused only {total} copied bytes");
+    (in_push, in_post)
+}
+
+#[test]
+fn flood_that_waits_for_room_copies_only_in_short_steps() {
+    for shards in [1, 2] {
+        let node = Node(World::with_memory(shards, 1_024, 256 << 10, 64 << 20), VecDeque::new());
+        let (in_push, in_post) = flood_full_node(node, true);
+        // A step ends with a whole block.
+        assert!(in_push < 640 << 10 && in_post < 320 << 10, "{shards} shards: {in_push} and {in_post} bytes");
+    }
+}
+
+#[test]
+fn flood_that_does_not_wait_makes_its_own_room() {
+    let node = Node(World::with_memory(1, 1_024, 256 << 10, 64 << 20), VecDeque::new());
+    assert!(flood_full_node(node, false).0 > 640 << 10);
 }
 
 #[test]

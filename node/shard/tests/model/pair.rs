@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use broky_delivery::RelayId;
-use broky_proto::data_v1::{News, to_follower, to_relay};
+use broky_proto::data_v1::{News, to_relay};
 use broky_proto::id::{Member, VBucketCount};
 use broky_proto::relay::{decode_to_owner, decode_to_relay};
-use broky_proto::replicate::{decode_to_follower, decode_to_leader};
+use broky_proto::replicate::{FromLeader, decode_to_follower, decode_to_leader};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{self, ErrorCode};
 use broky_proto::wire::{Push, scan_push};
@@ -131,7 +131,7 @@ impl Pair {
     pub(crate) fn step_to_sync(&mut self) -> usize {
         let [leader, other] = self.members;
         self.tick();
-        while let Some((_, chore)) = self.other.take_posts(&|| 0, &mut self.outs[1]).pop() {
+        while let Some((_, chore)) = self.other.take_posts(&|| 0, &mut self.outs[1]).last() {
             self.other.handle_post(&|| 0, chore, &mut self.outs[1]);
         }
         let changes = std::mem::take(&mut self.outs[0].proposals.isr_changes);
@@ -203,7 +203,7 @@ impl Pair {
             }
             for (_, frame) in std::mem::take(&mut at_leader.to_followers) {
                 let mut frame = decode_to_follower(body(&frame)).unwrap();
-                if let (true, to_follower::Frame::Ping(ping)) = (self.loses_values, &mut frame) {
+                if let (true, FromLeader::Ping(ping)) = (self.loses_values, &mut frame) {
                     ping.values.clear();
                 }
                 self.other.handle_to_follower(self.now, InboundId(0), frame, at_other).unwrap();

@@ -1,7 +1,6 @@
 //! The work of one step with many retained values, at a usual and at a tenfold size.
 
-use broky_proto::data_v1::to_follower;
-use broky_proto::replicate::{decode_to_follower, decode_to_leader};
+use broky_proto::replicate::{FromLeader, decode_to_follower, decode_to_leader};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{Message, MessagePlace};
 use broky_proto::wire::stored_messages;
@@ -26,7 +25,7 @@ fn evict_log(pair: &mut Pair) {
 /// Hands a shard its own posts until it sends none. Returns their number.
 fn finish_chores(shard: &mut Shard, out: &mut Outbox) -> usize {
     let mut steps = 0;
-    while let Some((_, post)) = shard.take_posts(&|| 0, out).pop() {
+    while let Some((_, post)) = shard.take_posts(&|| 0, out).last() {
         assert!(post.is_bulk());
         shard.handle_post(&|| 0, post, out);
         steps += 1;
@@ -78,7 +77,7 @@ fn follower_gets_values_in_small_frames_that_wait_for_no_acknowledgement() {
         while !at_leader.to_followers.is_empty() {
             for (_, frame) in at_leader.to_followers.drain(..) {
                 let frame = decode_to_follower(body(&frame)).unwrap();
-                if let to_follower::Frame::Ping(ping) = &frame {
+                if let FromLeader::Ping(ping) = &frame {
                     lengths.push(ping.values.iter().map(|it| stored_messages(&it.messages).count()).sum());
                 }
                 other.handle_to_follower(now, InboundId(0), frame, at_other).unwrap();

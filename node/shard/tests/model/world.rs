@@ -322,7 +322,7 @@ impl World {
 
     /// Carries out the effects of a shard, as a worker does.
     fn carry_out(&mut self, shard: usize, mut out: Outbox) {
-        for (to, post) in self.shards[shard].take_posts(&|| 0, &mut out) {
+        for (to, post) in self.shards[shard].take_posts(&|| 0, &mut out).collect::<Vec<_>>() {
             self.inboxes[usize::from(to.0)].push_back(post);
         }
         for id in out.wake {

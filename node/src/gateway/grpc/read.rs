@@ -46,7 +46,13 @@ impl Messages {
     }
 
     /// The next message. `None` after the last message of the client.
+    #[inline]
     pub(super) fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
+        if self.body.is_quiet(cx) && self.deframer.buffered() == 0 { Poll::Pending } else { self.read(cx) }
+    }
+
+    #[inline(never)]
+    fn read(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
         loop {
             match self.deframer.next_message() {
                 Ok(Some(message)) => {

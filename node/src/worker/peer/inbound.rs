@@ -1,9 +1,11 @@
 //! Serving the data connections that other processes have dialled.
 
 use std::future::{poll_fn, ready};
+use std::pin::pin;
 use std::sync::Arc;
 
 use broky_control::DataConnection;
+use broky_net::dormant::rarely;
 use broky_net::http2::{Broken, Received, Server, Window, respond};
 use broky_net::tls::Stream;
 use broky_proto::data_v1::Forwarded;
@@ -166,18 +168,18 @@ async fn follow(
     queue: FrameQueue,
 ) {
     let mut deframer = Deframer::new(MESSAGE_BYTES_MAX);
-    let taking = async {
+    let taking = pin!(async {
         while let Some(message) =
             poll_fn(|cx| receiver.poll_next(cx, |cx| poll_message(&mut body, &mut deframer, cx))).await
         {
             worker.take_from_leader(id, message.map_err(|error| error.to_string())?)?;
         }
         Ok::<(), String>(())
-    };
+    });
     tokio::select! {
         biased;
-        _ = ended => {}
-        taken = taking => if let Err(error) = taken {
+        _ = rarely(ended) => {}
+        taken = worker.with_flushes(taking) => if let Err(error) = taken {
             tracing::info!(leader = worker.peers.name_of(leader), error, "a replication link begins anew");
         },
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
+use broky_net::dormant::Dormant;
 use broky_net::plain::{Kind, Wire};
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::replicate::PeerError;
@@ -41,6 +42,8 @@ pub(super) struct Sender {
 pub(super) struct Receiver {
     sharing: Option<Arc<Sharing>>,
     merge: PathMerge<Bytes>,
+    /// The own connection, which is quiet while the frames take the shared one.
+    own: Dormant,
 }
 
 type Next = Poll<Option<Result<Bytes, PeerError>>>;
@@ -49,7 +52,7 @@ type Next = Poll<Option<Result<Bytes, PeerError>>>;
 pub(super) fn open(own: FrameQueue, share: Option<Share>) -> (Sender, Receiver) {
     let sharing = share.map(|share| Arc::new(Sharing { share, is_peer_there: false.into() }));
     let sender = Sender { own, sharing: sharing.clone(), wire: None, choice: PathChoice::default(), path: Path::Own };
-    (sender, Receiver { sharing, merge: PathMerge::default() })
+    (sender, Receiver { sharing, merge: PathMerge::default(), own: Dormant::default() })
 }
 
 impl Sender {
@@ -118,7 +121,7 @@ impl Receiver {
             let (path, next) = match sharing.share.poll_message(cx, is_shared) {
                 Poll::Ready(next) => (Path::Shared, next),
                 Poll::Pending if self.merge.waiting(Path::Own) > 0 => return Poll::Pending,
-                Poll::Pending => (Path::Own, std::task::ready!(poll_own(cx)).transpose()?),
+                Poll::Pending => (Path::Own, std::task::ready!(self.own.poll(cx, &mut poll_own)).transpose()?),
             };
             let Some(message) = next else { return Poll::Ready(None) };
             self.merge.push(path, message);

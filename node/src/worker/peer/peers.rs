@@ -19,8 +19,8 @@ use super::notices::Notices;
 use super::outbound::Route;
 use super::shared::{ShareId, SharedLinks};
 use super::{FrameQueue, Method, Outbound};
-use crate::threads::{Cell, Flag};
-use crate::worker::WorkerConfig;
+use crate::threads::{Cell, Flag, task_time};
+use crate::worker::{WorkerConfig, take_each};
 
 /// A request of a worker to the control thread.
 #[derive(Debug)]
@@ -87,6 +87,11 @@ impl Peers {
     /// underflow.
     pub(crate) fn now(&self) -> Timestamp {
         self.time_of(Instant::now())
+    }
+
+    /// The time at which the running task began. Cheaper than [`Peers::now`], for the path of each message.
+    pub(crate) fn task_time(&self) -> Timestamp {
+        self.time_of(task_time())
     }
 
     pub(super) fn time_of(&self, at: Instant) -> Timestamp {
@@ -199,9 +204,17 @@ impl Peers {
         if std::mem::take(&mut outbox.has_late_notices) {
             self.has_late_notices.notify_one();
         }
-        for event in outbox.link_notices.drain(..).filter_map(|notice| self.notices.handle(notice, &self.map())) {
-            drop(self.to_control.send(event));
+        take_each(&mut outbox.link_notices, |notice| {
+            if let Some(event) = self.notices.handle(notice, &self.map()) {
+                drop(self.to_control.send(event));
+            }
+        });
+        if !outbox.proposals.is_empty() {
+            self.propose(outbox);
         }
+    }
+
+    fn propose(&self, outbox: &mut Outbox) {
         let propose = |command| drop(self.to_control.send(FromWorker::Propose { command }));
         let leader = self.me;
         if !outbox.proposals.isr_changes.is_empty() {

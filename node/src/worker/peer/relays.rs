@@ -22,7 +22,7 @@ use super::links::{BACKOFF_MIN, Links};
 use super::{FrameQueue, Method, Outbound};
 use crate::threads::{Cell, spawn};
 use crate::worker::slice::TimeSlice;
-use crate::worker::{OnDrop, Worker};
+use crate::worker::{OnDrop, Worker, take_each};
 
 /// A subscription that starts at older messages may have to fetch them from another node. These messages are its
 /// *history*. The fetch pauses while this many fetched deliveries wait for the subscriber.
@@ -127,19 +127,19 @@ impl Worker {
 
     /// Carries out the actions of the shard that concern relayed deliveries.
     pub(crate) fn dispatch_relays(self: &Arc<Self>, outbox: &mut Outbox) {
-        for (id, frame) in outbox.to_upstreams.drain(..) {
+        take_each(&mut outbox.to_upstreams, |(id, frame)| {
             if let Some(queue) = self.relays.queues.borrow().get(&id) {
                 queue.push(frame);
             }
-        }
-        for id in outbox.wake_relays.drain(..) {
+        });
+        take_each(&mut outbox.wake_relays, |id| {
             if let Some(waker) = self.relays.wakers.borrow_mut().remove(&id) {
                 waker.wake();
             }
-        }
-        for (name, member, request) in outbox.histories.drain(..) {
+        });
+        take_each(&mut outbox.histories, |(name, member, request)| {
             spawn(self.clone().fetch_history(name, member, request));
-        }
+        });
     }
 
     /// Lets the fetches of older messages check whether their subscribers have read a delivery, or have closed.

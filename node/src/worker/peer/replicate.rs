@@ -5,8 +5,9 @@ use std::future::poll_fn;
 use std::sync::Arc;
 
 use atomic_refcell::AtomicRefCell;
+use broky_net::dormant::rarely;
 use broky_proto::id::Member;
-use broky_proto::replicate::{decode_to_follower, decode_to_leader};
+use broky_proto::replicate::{PeerError, decode_to_follower, decode_to_leader};
 use broky_shard::{InboundId, Outbox, SessionId, Shard};
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -14,7 +15,7 @@ use tokio::sync::oneshot;
 use super::links::Links;
 use super::paths::{self, Sender};
 use super::{FrameQueue, Method, Outbound};
-use crate::worker::{OnDrop, Worker};
+use crate::worker::{OnDrop, Worker, take_each};
 
 /// One open replication stream, to a follower or from a leader.
 struct Stream {
@@ -35,23 +36,23 @@ pub(crate) struct Replication {
 impl Replication {
     /// Carries out the actions of the shard that concern followers and leaders.
     pub(crate) fn dispatch(&self, shard: &Shard, outbox: &mut Outbox) {
-        for (id, frame) in outbox.to_followers.drain(..) {
+        take_each(&mut outbox.to_followers, |(id, frame)| {
             if let Some(stream) = self.sessions.borrow_mut().get_mut(&id) {
                 stream.sender.send_to_follower(frame, shard.unacknowledged_bytes(id));
             }
-        }
-        for (id, frame) in outbox.to_leaders.drain(..) {
+        });
+        take_each(&mut outbox.to_leaders, |(id, frame)| {
             if let Some(stream) = self.inbound.borrow_mut().get_mut(&id) {
                 stream.sender.send_to_leader(frame);
             }
-        }
-        for id in outbox.close_sessions.drain(..) {
+        });
+        take_each(&mut outbox.close_sessions, |id| {
             self.sessions.borrow_mut().remove(&id).into_iter().for_each(|stream| stream.sender.handle_timeout());
-        }
-        for (id, reason) in outbox.close_inbound.drain(..) {
+        });
+        take_each(&mut outbox.close_inbound, |(id, reason)| {
             tracing::debug!(reason, "a leader's link is closed");
             self.inbound.borrow_mut().remove(&id);
-        }
+        });
     }
 }
 
@@ -68,7 +69,7 @@ impl Worker {
         let id = SessionId(self.peers.next_id());
         let _link = self.peers.dialler.data_links.add(member, stream.traffic.clone());
         let (sender, mut receiver) = paths::open(queue, stream.share.and_then(|id| self.share(member, id)));
-        let (ended, mut is_ended) = oneshot::channel();
+        let (ended, is_ended) = oneshot::channel();
         self.replication.sessions.borrow_mut().insert(id, Stream { sender, _ended: ended });
         let guard = OnDrop(|| {
             self.replication.sessions.borrow_mut().remove(&id);
@@ -78,21 +79,20 @@ impl Worker {
         let now = self.peers.now();
         self.act(|shard, out| shard.handle_session_open(now, id, member, out));
         self.peers.links_changed.notify_one();
-        let is_broken = loop {
-            let message = tokio::select! {
-                biased;
-                _ = &mut is_ended => break false,
-                message = poll_fn(|cx| receiver.poll_next(cx, |cx| stream.poll_next(cx))) => message,
-            };
-            let Some(message) = message else { break true };
-            let now = self.peers.now();
-            let taken = message
-                .and_then(decode_to_leader)
-                .and_then(|frame| self.act(|shard, out| shard.handle_to_leader(now, id, frame, out)));
-            if let Err(error) = taken {
-                tracing::warn!(follower = self.peers.name_of(member), %error, "a follower breaks the protocol");
-                break false;
+        let taking = async {
+            while let Some(message) = poll_fn(|cx| receiver.poll_next(cx, |cx| stream.poll_next(cx))).await {
+                let frame = decode_to_leader(message?)?;
+                let now = self.peers.task_time();
+                self.act(|shard, out| shard.handle_to_leader(now, id, frame, out))?;
             }
+            Ok::<(), PeerError>(())
+        };
+        let is_broken = tokio::select! {
+            biased;
+            _ = rarely(is_ended) => false,
+            taken = taking => taken.inspect_err(|error| {
+                tracing::warn!(follower = self.peers.name_of(member), %error, "a follower breaks the protocol");
+            }).is_ok(),
         };
         drop(guard);
         if is_broken {
@@ -115,8 +115,9 @@ impl Worker {
     /// Handles a replication frame that a leader has sent.
     pub(crate) fn take_from_leader(self: &Arc<Self>, id: InboundId, message: Bytes) -> Result<(), String> {
         let frame = decode_to_follower(message).map_err(|error| error.to_string())?;
-        let now = self.peers.now();
-        self.act(|shard, out| shard.handle_to_follower(now, id, frame, out)).map_err(|error| error.to_string())
+        let now = self.peers.task_time();
+        // A flush follows each frame.
+        self.act_quickly(|shard, out| shard.handle_to_follower(now, id, frame, out)).map_err(|error| error.to_string())
     }
 
     /// Forgets a stream on which a leader has replicated to this worker, and notifies the shard.

@@ -46,10 +46,12 @@ impl Arrival {
     ///
     /// # Errors
     /// `Overloaded` when all connections together buffer too much. The gateway must end the call.
+    #[inline]
     pub(crate) fn note_buffered(&mut self, now: usize) -> Result<(), Refusal> {
-        if now == self.buffered {
-            return Ok(());
-        }
+        if now == self.buffered { Ok(()) } else { self.resize(now) }
+    }
+
+    fn resize(&mut self, now: usize) -> Result<(), Refusal> {
         if now / PROGRESS_BYTES > self.buffered / PROGRESS_BYTES {
             self.deadline = None;
         }
@@ -64,11 +66,16 @@ impl Arrival {
     }
 
     /// Ready when a message has been incomplete for too long. Poll this while the client sends nothing.
+    #[inline]
     pub(crate) fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<Refusal> {
         if self.buffered == 0 {
             self.deadline = None;
             return Poll::Pending;
         }
+        self.poll_deadline(cx)
+    }
+
+    fn poll_deadline(&mut self, cx: &mut Context<'_>) -> Poll<Refusal> {
         ready!(self.deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(MESSAGE_TIMEOUT))).as_mut().poll(cx));
         let reason = format!(
             "a message was not completed within {} s, and less than {PROGRESS_BYTES} bytes of it arrived",

@@ -53,6 +53,7 @@ impl CallEnd {
     }
 
     /// Like [`Self::check`], for a call that needs no other node.
+    #[inline]
     pub(crate) fn check_local(&mut self, cx: &mut Context<'_>) -> Result<(), Refusal> {
         self.stop.check(cx)?;
         self.expiry.check(cx)

@@ -32,6 +32,9 @@ pub(crate) struct PushCall<R> {
     in_flight_bytes: usize,
     intake: Intake,
     kept: Kept,
+    flushes: bool,
+    /// Whether the present poll has stopped reading, although requests may wait.
+    lacks_room: bool,
     /// The status with which the call will end, once all requests in flight are answered. `None` while the node still
     /// accepts requests on this stream.
     end: Option<Result<(), Refusal>>,
@@ -48,6 +51,8 @@ impl Session {
             in_flight_bytes: 0,
             intake: Intake::default(),
             kept: Kept::default(),
+            flushes: false,
+            lacks_room: false,
             end: None,
         }
     }
@@ -60,6 +65,12 @@ impl Session {
 }
 
 impl<R: Requests> PushCall<R> {
+    /// Lets the call flush its pushes itself. Its answers can then be ready before the deliveries, so the transport must
+    /// write those of a turn first.
+    pub(crate) fn flush_at_once(&mut self) {
+        self.flushes = true;
+    }
+
     /// Reads the requests that have arrived, as far as the guards allow. Then passes the responses to the oldest
     /// requests to `respond`, up to the first request without an outcome.
     ///
@@ -70,12 +81,11 @@ impl<R: Requests> PushCall<R> {
         mut respond: impl FnMut(PushResponse),
     ) -> Poll<Result<(), Refusal>> {
         if self.end.is_none()
-            && let Poll::Ready(end) = self.poll_read(cx)
+            && let Poll::Ready(end) = self.poll_and_flush(cx)
         {
             self.end = Some(end.map_err(|refusal| self.session.dismiss(refusal)));
         }
         self.intake.end_poll(&self.session.worker.pushes.small_traffic);
-        let had_room = self.has_room();
         while let Some((ticket, bytes)) = self.in_flight.front_mut() {
             let response = match ticket.poll(cx) {
                 Poll::Ready(response) => response,
@@ -94,7 +104,7 @@ impl<R: Requests> PushCall<R> {
             None => self.kept.poll(cx, &mut respond),
             Some(_) => self.kept.release(&mut respond),
         }
-        if !had_room && self.has_room() {
+        if std::mem::take(&mut self.lacks_room) && self.has_room() {
             cx.waker().wake_by_ref();
         }
         match &self.end {
@@ -112,6 +122,10 @@ impl<R: Requests> PushCall<R> {
         !self.in_flight.is_empty()
     }
 
+    fn poll_and_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Refusal>> {
+        if self.flushes { self.session.worker.clone().flushing(|| self.poll_read(cx)) } else { self.poll_read(cx) }
+    }
+
     /// Reads the requests that have arrived, while [`Self::has_room`] allows it. Returns `Ready` after the client's
     /// last request, or after an error.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Refusal>> {
@@ -120,7 +134,7 @@ impl<R: Requests> PushCall<R> {
             ready!(self.intake.poll_ready(cx));
             if taken >= TURN_BYTES_MAX {
                 cx.waker().wake_by_ref();
-                break;
+                return Poll::Pending;
             }
             self.stop.check(cx)?;
             let Some(request) = ready!(self.requests.poll_request(cx)?) else { return Poll::Ready(Ok(())) };
@@ -131,6 +145,7 @@ impl<R: Requests> PushCall<R> {
             taken += bytes;
             self.in_flight_bytes += bytes;
         }
+        self.lacks_room = true;
         Poll::Pending
     }
 

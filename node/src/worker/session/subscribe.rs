@@ -23,7 +23,7 @@ use super::end::Expiry;
 use super::{Leave, Requests, Session};
 use crate::client_memory::Charge;
 use crate::process_memory::Reservation;
-use crate::threads::Bulk;
+use crate::threads::{Bulk, SameRun};
 use crate::worker::responders::common_prefix;
 use crate::worker::{StreamProgress, StreamTicket, Worker};
 
@@ -68,6 +68,7 @@ pub(crate) struct SubscribeCall<R> {
     /// Whether the node was set aside at the latest poll. `None` when the client could not resume at another node.
     was_aside: Option<bool>,
     leave: Leave,
+    run: SameRun,
     state: State,
 }
 
@@ -94,6 +95,7 @@ impl Session {
             omits_idle_heartbeats: false,
             was_aside: None,
             leave: self.leave(CUT_OFF_QUIET),
+            run: SameRun::default(),
             state,
         }
     }
@@ -188,7 +190,9 @@ impl<R: Requests> SubscribeCall<R> {
             }
             return Poll::Ready(Some(Err(refusal)));
         }
-        self.read(cx)?;
+        if !matches!(self.state, State::Open(_)) || !self.run.check(cx) {
+            self.read(cx)?;
+        }
         match &mut self.state {
             State::Open(subscription) => {
                 let mut next = subscription.poll_next(cx);

@@ -38,6 +38,13 @@ impl Received {
         Self { source: Source::Plain(inflow), traffic, measured: (Instant::now(), 0) }
     }
 
+    /// Whether a poll would return `Pending`. This costs far less, but may be false although it would.
+    #[inline]
+    #[must_use]
+    pub fn is_quiet(&self, cx: &Context<'_>) -> bool {
+        matches!(&self.source, Source::Plain(inflow) if inflow.is_quiet(cx))
+    }
+
     fn note_read(&mut self, bytes: usize) {
         let (since, total) = &mut self.measured;
         *total += bytes as u64;

@@ -9,6 +9,7 @@ use thiserror::Error;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::{Traffic, Window};
+use crate::dormant::Dormant;
 use crate::plain::Fault;
 
 /// When a connection pings a silent peer, and when it gives up.
@@ -73,13 +74,15 @@ pub(crate) struct Keeper<P = PingPong> {
     /// The shortest time in which the peer has answered a ping.
     round_trip: Option<Duration>,
     timer: Pin<Box<Sleep>>,
+    dormant: Dormant,
 }
 
 impl<P: Pings> Keeper<P> {
     pub(crate) fn new(pings: Option<P>, traffic: Traffic, window: Window, keep_alive: KeepAlive) -> Self {
         let Some(pings) = pings else { unreachable!("a new connection has its pings") };
         let timer = Box::pin(sleep(keep_alive.interval));
-        let mut keeper = Self { keep_alive, traffic, window, pings, pinged_at: None, round_trip: None, timer };
+        let dormant = Dormant::default();
+        let mut keeper = Self { keep_alive, traffic, window, pings, pinged_at: None, round_trip: None, timer, dormant };
         // A later ping could wait behind data, and so measure too long a round trip.
         if keeper.window.may_grow(None) {
             keeper.ping();
@@ -123,7 +126,7 @@ impl<P: Pings> Keeper<P> {
     }
 
     fn poll_silence(&mut self, cx: &mut Context<'_>) -> Poll<Broken> {
-        while self.timer.as_mut().poll(cx).is_ready() {
+        while self.dormant.poll(cx, |cx| self.timer.as_mut().poll(cx)).is_ready() {
             let now = Instant::now();
             let ping_due = self.traffic.heard_at() + self.keep_alive.interval;
             if now >= ping_due {

@@ -7,7 +7,8 @@
 //! by resetting them.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Bytes, BytesMut};
@@ -27,6 +28,57 @@ pub(super) struct Calls {
     pub(super) wire: Arc<Wire>,
     pub(super) traffic: Traffic,
     pub(super) table: Mutex<Table>,
+    /// Counts the calls of [`Calls::change`].
+    pub(super) changes: AtomicU64,
+    /// Counts those that may have reset a stream.
+    pub(super) resets: AtomicU64,
+}
+
+/// Lets a half of a stream skip the table. Its task polls it several times for each message, and mostly nothing has arrived.
+#[derive(Default, Debug)]
+pub(super) struct Quiet {
+    /// The count of the changes that concern the half, when it last had to wait.
+    changes: u64,
+    /// The waker that the stream has for this half. `None` when the half must look into the table.
+    waker: Option<Waker>,
+}
+
+impl Calls {
+    /// Locks the table for a change that a half may wait for.
+    pub(super) fn change(&self, may_reset: bool) -> MutexGuard<'_, Table> {
+        let table = lock(&self.table);
+        self.changes.fetch_add(1, Ordering::AcqRel);
+        if may_reset {
+            self.resets.fetch_add(1, Ordering::AcqRel);
+        }
+        table
+    }
+}
+
+impl Quiet {
+    /// Makes the half wait, with its waker in `slot`. The caller must have locked the table.
+    pub(super) fn begin(&mut self, changes: &AtomicU64, slot: &mut Option<Waker>, cx: &Context<'_>) {
+        self.changes = changes.load(Ordering::Acquire);
+        if !self.wakes(cx) {
+            self.waker = Some(cx.waker().clone());
+            *slot = Some(cx.waker().clone());
+        }
+    }
+
+    pub(super) fn end(&mut self) {
+        self.waker = None;
+    }
+
+    /// Whether the half still has to wait, and the next change of its stream wakes the caller.
+    #[inline]
+    pub(super) fn lasts(&self, changes: &AtomicU64, cx: &Context<'_>) -> bool {
+        self.changes == changes.load(Ordering::Acquire) && self.wakes(cx)
+    }
+
+    #[inline]
+    fn wakes(&self, cx: &Context<'_>) -> bool {
+        self.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker()))
+    }
 }
 
 #[derive(Debug)]
@@ -94,14 +146,20 @@ impl Driver {
             end: None,
             task: None,
         };
-        let calls = Arc::new(Calls { wire: link.wire().clone(), traffic, table: Mutex::new(table) });
+        let calls = Arc::new(Calls {
+            wire: link.wire().clone(),
+            traffic,
+            table: Mutex::new(table),
+            changes: 0.into(),
+            resets: 0.into(),
+        });
         Self { link, calls }
     }
 
     /// Passes frames to their streams. Returns each `Open` and `Leave`, and `None` when the connection has ended in order.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame>, Broken>> {
         self.poll_frames(cx).map_err(|error| {
-            lock(&self.calls.table).break_all(&error.to_string());
+            self.calls.change(true).break_all(&error.to_string());
             error
         })
     }
@@ -112,7 +170,7 @@ impl Driver {
             if matches!(frame.kind, Kind::Open | Kind::Leave) {
                 return Poll::Ready(Ok(Some(frame)));
             }
-            let handled = lock(&self.calls.table).handle_frame(frame);
+            let handled = self.calls.change(frame.kind == Kind::Reset).handle_frame(frame);
             handled.map_err(|fault| self.link.reject(fault))?;
         }
         let mut table = lock(&self.calls.table);
@@ -130,7 +188,7 @@ impl Driver {
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        lock(&self.calls.table).break_all("the connection is closed");
+        self.calls.change(true).break_all("the connection is closed");
     }
 }
 

@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use http_body::{Body, Frame};
 
-use super::calls::{Calls, signed};
+use super::calls::{Calls, Quiet, signed};
 use super::frame::{DATA_BYTES_MAX, Fault, Kind, OTHER_BYTES_MAX};
 use super::wire::{Position, Wire};
 use super::{head, lock, store_waker, wake};
@@ -29,6 +29,7 @@ pub(crate) struct Inflow {
     window_bytes: u32,
     read_bytes: usize,
     is_ended: bool,
+    quiet: Quiet,
 }
 
 /// The sending half of a stream, for [`send_body`].
@@ -41,13 +42,15 @@ pub struct Outflow {
     credit: i64,
     /// The frame that waits for credit or for room.
     waiting: Option<(Kind, Bytes)>,
+    quiet: Quiet,
 }
 
 /// The halves of a stream that the caller has just added to the table. `window_bytes` is the peer's first credit.
 pub(super) fn halves(calls: &Arc<Calls>, id: u32, window_bytes: u32) -> (Inflow, Outflow) {
     let handle = Arc::new(Handle { calls: calls.clone(), id });
-    let inflow = Inflow { handle: handle.clone(), window_bytes, read_bytes: 0, is_ended: false };
-    (inflow, Outflow { handle, last: calls.wire.end(), credit: 0, waiting: None })
+    let inflow =
+        Inflow { handle: handle.clone(), window_bytes, read_bytes: 0, is_ended: false, quiet: Quiet::default() };
+    (inflow, Outflow { handle, last: calls.wire.end(), credit: 0, waiting: None, quiet: Quiet::default() })
 }
 
 impl Drop for Handle {
@@ -72,10 +75,17 @@ impl Inflow {
             (Some(head), _) => Poll::Ready(Ok(head)),
             (None, Some(reason)) => Poll::Ready(Err(Broken::Stream(reason.clone()))),
             (None, None) => {
+                self.quiet.end();
                 store_waker(&mut stream.reader, cx);
                 Poll::Pending
             }
         }
+    }
+
+    /// Whether [`Inflow::poll_frame`] would return `Pending`. May be false although it would.
+    #[inline]
+    pub(crate) fn is_quiet(&self, cx: &Context<'_>) -> bool {
+        self.quiet.lasts(&self.handle.calls.changes, cx)
     }
 
     /// The next data, and at last the trailers, if there are any.
@@ -83,7 +93,12 @@ impl Inflow {
     pub(crate) fn poll_frame(&mut self, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Broken>>> {
         let mut table = lock(&self.handle.calls.table);
         let stream = table.held(self.handle.id);
-        if let Some(data) = stream.inbox.pop() {
+        let data = stream.inbox.pop();
+        let is_open = stream.trailers.is_none() && stream.reset.is_none();
+        if is_open && stream.inbox.is_empty() {
+            self.quiet.begin(&self.handle.calls.changes, &mut stream.reader, cx);
+        }
+        if let Some(data) = data {
             self.read_bytes += data.len();
             if self.read_bytes >= self.window_bytes as usize / 4 {
                 let before = std::mem::replace(&mut self.window_bytes, self.handle.calls.traffic.window_bytes());
@@ -95,8 +110,7 @@ impl Inflow {
             table.unread_bytes -= data.len();
             return Poll::Ready(Some(Ok(Frame::data(data))));
         }
-        if stream.trailers.is_none() && stream.reset.is_none() {
-            store_waker(&mut stream.reader, cx);
+        if is_open {
             return Poll::Pending;
         }
         if std::mem::replace(&mut self.is_ended, true) {
@@ -159,12 +173,27 @@ impl Outflow {
     }
 
     /// Ready when the stream is broken.
-    pub(super) fn poll_reset(&self, cx: &Context<'_>) -> Poll<()> {
+    #[inline]
+    pub(super) fn poll_reset(&mut self, cx: &Context<'_>) -> Poll<()> {
+        if self.waiting.is_none() && self.quiet.lasts(&self.handle.calls.resets, cx) {
+            Poll::Pending
+        } else {
+            self.wait(cx)
+        }
+    }
+
+    fn wait(&mut self, cx: &Context<'_>) -> Poll<()> {
         let mut table = lock(&self.handle.calls.table);
         let stream = table.held(self.handle.id);
-        store_waker(&mut stream.writer, cx);
+        if stream.reset.is_some() {
+            return Poll::Ready(());
+        }
+        self.quiet.begin(&self.handle.calls.resets, &mut stream.writer, cx);
         stream.waits_for_room = self.waiting.is_some();
-        if stream.reset.is_some() { Poll::Ready(()) } else { Poll::Pending }
+        if stream.waits_for_room {
+            self.quiet.end();
+        }
+        Poll::Pending
     }
 
     #[inline]
@@ -225,7 +254,7 @@ impl Outflow {
 
     fn reset(&self, reason: &str) -> Poll<()> {
         let Handle { calls, id } = &*self.handle;
-        lock(&calls.table).held(*id).break_off(reason);
+        calls.change(true).held(*id).break_off(reason);
         calls.wire.answer(Kind::Reset, *id, reason.as_bytes());
         Poll::Ready(())
     }

@@ -141,6 +141,7 @@ macro_rules! delegate {
 }
 
 impl AsyncRead for Stream {
+    #[inline]
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         // With TLS 1.3, a client finishes its handshake before the server has checked the client's certificate. So a
         // rejected certificate appears as an error of the first read.
@@ -149,6 +150,7 @@ impl AsyncRead for Stream {
 }
 
 impl AsyncWrite for Stream {
+    #[inline]
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         delegate!(self, inner => Pin::new(inner).poll_write(cx, bytes))
     }
