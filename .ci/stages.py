@@ -200,6 +200,9 @@ TABLE = [
           f"scripts/check cgroups --binary {BROKY} --workers 4 --loads uploads rooms full-burst restart", needs=("build-release",), tools=("linux", "root")),
     Stage("threads", GATE, STRAINS, "a light load runs on one thread, and a heavy one on all",
           f"scripts/check threads --binary {BROKY}", needs=("build-release",), tools=("linux",)),
+    Stage("counts", GATE, STRAINS, "the instructions, tasks, allocations and clock readings of a message stay near their recorded values",
+          f"scripts/bench/counts --broky {BROKY} --shapes 1x1,1x7,3x1 --works alone --seconds 2 --check",
+          needs=("build-release",), tools=("linux", "valgrind")),
     Stage("compose", GATE, WAITS, "three containers, one of them killed; with TLS; stopped and started with all data",
           f"scripts/check compose --binary {STATIC}", needs=("build-static",), tools=("docker",)),
     Stage("chaos-containers", LONG, STRAINS, "chaos with containers that are cut off",
@@ -361,17 +364,18 @@ TABLE = [
           scripts/bench/channels --binary {BROKY} --runs 1
           scripts/bench/reads --binary {BROKY} --calls 500
           scripts/bench/pubsub --binary {BROKY} --calls 100
-          scripts/bench/counts --broky {BROKY} --shapes 3x1 --works alone --seconds 1
+          scripts/bench/counts --broky {BROKY} --shapes 3x1 --works burst,forwarded --seconds 1
           scripts/bench/failover --broky {BROKY} --runs 1
           scripts/bench/kcat --binary {BROKY} --topic bench --fill 10000 --runs 1
           scripts/bench/logins --binary {BROKY} --runs 1
           scripts/bench/moves --broky {BROKY} --report-only
           scripts/bench/mqtt --binary {BROKY} --nats-server nats-server --seconds 0.2 --publishers 2 --subscribers 2 --sessions 20
           scripts/bench/scenes --binary {BROKY} --quick --brokers copier,broky-7,nats,jetstream,valkey --out target/ci/scenes.json
+          scripts/bench/table --binary {BROKY} --quick
           scripts/bench/streams --broky {BROKY} --streams 20 --stuck 2
           scripts/bench/compare --broky {BROKY} --quick --rows 1-1-128 --quiet-wait 0 --retries 0 --report-only --out target/ci/compare.json
           scripts/bench/plot target/ci/compare.json --out target/ci/compare.svg""",
-          needs=("build-release", "build-fast-wheel", "build-old"),
+          needs=("build-release", "build-fast-wheel", "build-old", "build-harness"),
           tools=("linux", "root", "nats", "valkey", "bench", "bench-peers", "valgrind")),
     Stage("crowd", LONG, MEASURES, "10,000 idle groups: their memory, their failover, and their cost for other pushes",
           f"scripts/check crowd --binary {BROKY}", needs=("build-release",), tools=("linux",)),

@@ -211,7 +211,7 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     # The oldest Rust that broky supports.
     "cross": partial(conda, "cross", *(f"{name}={RUST_MIN}.0" for name in ("rust", *(f"rust-std-{it}" for it in TARGETS)))),
     "arm64": partial(debian, qemu_aarch64="qemu-user", aarch64_linux_gnu_gcc="gcc-aarch64-linux-gnu libc6-dev-arm64-cross"),
-    "valgrind": partial(debian, valgrind="valgrind", ss="iproute2"),
+    "valgrind": partial(debian, valgrind="valgrind", ss="iproute2", cc="gcc"),
     "nginx": partial(debian, nginx="nginx"),
     "haproxy": partial(debian, haproxy="haproxy"),
     "browser": browser,

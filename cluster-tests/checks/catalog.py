@@ -73,6 +73,7 @@ CHECKS = {
     "bench/scenes": "bench/scenes.py",
     "bench/streams": "bench/streams.py",
     "bench/subscribers": "bench/subscribers.py",
+    "bench/table": "bench/table.py",
     "bench/tasks": "bench/tasks.py",
     "manual/build": "manual/build.py",
     "manual/pictures": "manual/pictures.py",

@@ -98,15 +98,13 @@ class Subscriber(Neighbour, ABC):
         return Work(partial(self.subscribe, self.clients // each, each))
 
 
-class Broky(Subscriber):
-    def full(self) -> Work:
-        node = self.broker.nodes[0]
-        push = self.feeder((b"x" * 1024 + b"\n") * 100_000, "push", "common")
-        for _ in range(int(node.metric("broky_memory_max_bytes") / 1e8) + 1):
-            push()
-        self.broker.wait_for("the memory is full", lambda: node.metric("broky_log_evicted_messages_total"), 5)
-        return Work()
+def fill(broker: Broker) -> None:
+    """Fills the memory of broky's nodes with small messages under 1,000 keys, as in a node that has run for a while."""
+    while not all(node.metric("broky_log_evicted_messages_total") for node in broker.nodes):
+        broker.bench(*broker.flags, "--warmup", "0", "--messages", "500000", "--size", "128", "--keys", "1000", "--stall", "30")
 
+
+class Broky(Subscriber):
     def history(self) -> Work:
         self.store_history()
         return Work(partial(self.read, 1, "rare", "--from", "earliest", "--until-end"))
@@ -138,6 +136,11 @@ class Broky(Subscriber):
         return Work(self.feeder(b"1\n" * self.messages, "enqueue", "jobs", "--delay", "1h"), repeats=False,
                     check=lambda: expect("scheduled jobs", self.broker.group("jobs")["scheduled_messages"], self.messages))
 
+    def queue(self) -> Work:
+        self.broker.output("groups", "create", "jobs", "job", "--queue", "--backlog-max", "340MiB", "--admin", self.broker.admins[0])
+        return Work(self.feeder((PAYLOAD + b"\n") * self.messages, "push", "job"), repeats=False,
+                    check=lambda: expect("lost jobs", self.broker.group("jobs")["lost_messages"], 0))
+
     def backup(self) -> Work:
         def save() -> None:
             file = self.broker.folder / "backup"
@@ -165,14 +168,8 @@ class Broky(Subscriber):
         return Work(partial(self.broker.nodes[0].page, "/overview"))
 
     def flood(self) -> Work:
-        """The oldest quarter of the memory holds quiet keys, which the node must copy out of the flood's way."""
-        node = self.broker.nodes[0]
-        lines = int(node.metric("broky_memory_max_bytes")) // 4096
-        payload = b"x" * 1000
-        self.feeder(b"".join(b"quiet.%d\t%s\n" % (n % 1000, payload) for n in range(lines)), "push", "--keyed")()
-        self.feeder((payload + b"\n") * (2 * lines), "push", "common")()
-        return Work(self.feeder((payload + b"\n") * lines, "push", "common"),
-                    check=partial(self.broker.wait_for, "the node evicts", lambda: node.metric("broky_log_evicted_messages_total"), 5))
+        """The node must copy the quiet keys out of the flood's way."""
+        return Work(self.feeder((b"x" * 1000 + b"\n") * (self.messages // 40), "push", "common"))
 
     def batches(self) -> Work:
         return Work(self.feeder((PAYLOAD + b"\n") * self.batch, "push", "common"))

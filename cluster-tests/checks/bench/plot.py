@@ -77,9 +77,9 @@ class Drawing:
         self.text(LABEL - 10, y + 17, row["label"], anchor="end")
         self.parts.append(f'<rect x="{LABEL}" y="{y + 5}" width="{place(ratio) - LABEL:.1f}" height="{ROW - 10}" '
                           'rx="2" class="bar"/>')
-        ours, theirs = (figure(row[side], row["metric"]) for side in ("broky_median", "reference_median"))
+        figures = " : ".join(figure(row[side], row["metric"]) for side in ("broky_median", "reference_median") if side in row)
         times = f"{row['ratio']:.2f}x" if row["ratio"] else "-"
-        self.text(WIDTH - VALUE + 12, y + 17, f"{times}  {ours} : {theirs}")
+        self.text(WIDTH - VALUE + 12, y + 17, f"{times}  {figures}")
         self.y += ROW
 
     def svg(self, title: str, note: str) -> str:

@@ -3,7 +3,8 @@
     scripts/bench/scenes [--binary PATH] [--old PATH] [--scenes history,sick] [--brokers broky-1,jetstream] [--out FILE]
 
 The probe is `broky bench`: 2,000 confirmed messages of 128 B a second, under 1,000 keys, at Poisson times. The brokers take
-turns, and each run has fresh servers. A broker without the feature of a scene has no row. docs/benchmarks.md has the method.
+turns, and each run has fresh servers. A lone node of broky has a full memory.
+A broker without the feature of a scene has no row. docs/benchmarks.md has the method.
 
 Exit code: 0 all runs are valid, 1 a probe or a neighbour has failed, 2 bad arguments, 69 a program is missing.
 """
@@ -26,7 +27,7 @@ from subprocess import PIPE
 from threading import Event
 
 from checks.bench.brokers import CLUSTER, SHAPE_MEMORY, Broker, need_valkey
-from checks.bench.neighbours import TIMEOUT_SECONDS, Broky, JetStream, Nats, Neighbour, Valkey, Work
+from checks.bench.neighbours import TIMEOUT_SECONDS, Broky, JetStream, Nats, Neighbour, Valkey, Work, fill
 from checks.bench.replicated import version_of
 from checks.bench.runs import Report, machine, say
 from checks.bench.single import medians_of, read_line
@@ -51,7 +52,6 @@ class Scene:
     length: float = 1  # the measured time, as a multiple of `--seconds`
     nodes: int = 1
     sick: int | None = None  # the sick node comes so many places after the leader of the probe's first key
-    is_full: bool = False  # a lone node gets less memory, which the neighbour fills
 
     @property
     def base(self) -> str:
@@ -66,7 +66,6 @@ class Scene:
 
 SCENES = (
     Scene("none", "no neighbour"),
-    Scene("full", "no neighbour, full memory", is_full=True),
     Scene("history", "reads a rare key's history"),
     Scene("resume", "resumes a rare key"),
     Scene("store", "stores 200,000 values"),
@@ -75,6 +74,7 @@ SCENES = (
     Scene("connections", "connects 1,000 clients"),
     Scene("subscriptions", "opens 1,000 subscriptions"),
     Scene("backlog", "builds a backlog of a million jobs", 4),
+    Scene("queue", "pushes a million messages for a group without members", 2),
     Scene("backup", "makes a backup"),
     Scene("due", "100,000 jobs come due", 1.5),
     Scene("expiry", "100,000 values expire", 2),
@@ -82,7 +82,7 @@ SCENES = (
     Scene("page", "has the status page open"),
     Scene("replay", "replays a million messages"),
     Scene("batches", "pushes batches"),
-    Scene("flood", "floods one key of a full node", 2, is_full=True),
+    Scene("flood", "floods one key", 2),
     Scene("large", "pushes 1 MB"),
     Scene("healthy", "three healthy nodes", 2, CLUSTER),
     Scene("join", "a node joins", 2, CLUSTER),
@@ -194,11 +194,13 @@ def add_run(row: Result, run: Callable[[], Report]) -> None:
 def measure(scene: Scene, side: Side, seed: int, options: Namespace) -> Report:
     """One run: the probe's report, with the figures of the table."""
     tools = Namespace(**vars(options), broky=options.old if side.is_old else options.binary, bench=options.binary)
-    broker = Broker(side.kind.format(scene.nodes), tools, LONE_MEMORY if scene.nodes == 1 and not scene.is_full else SHAPE_MEMORY)
+    broker = Broker(side.kind.format(scene.nodes), tools, LONE_MEMORY if scene.nodes == 1 else SHAPE_MEMORY)
     own_cores = options.broker_cores if scene.nodes == 1 else 0
     os.sched_setaffinity(0, CORES[:own_cores] or CORES)  # processes and threads inherit the cores
     with broker, ExitStack() as links:
         os.sched_setaffinity(0, CORES[own_cores:])
+        if scene.nodes == 1 and broker.nodes and not options.quick:
+            fill(broker)
         neighbour = side.neighbour(broker, links, 100 if options.quick else 1)
         work: Work = getattr(neighbour, scene.method)()
         before = {node: node.metrics() for node in broker.nodes}
