@@ -219,13 +219,15 @@ impl Judge<'_> {
         let Some(worker) = old.runner.filter(|worker| self.view.halted.contains(worker)) else { return Ok(()) };
         // Such a job was overdue before the halt.
         let silence = self.now.since(self.view.heard_at.get(&worker).copied().unwrap_or_default());
-        let silence_min = self.terms.time_limit.unwrap_or(Duration::MAX).min(self.terms.deadline) / 2;
+        let is_over_limit = self.group.enqueued_job(old.offset).unwrap().error.contains("time limit");
+        let limit = self.terms.time_limit.filter(|_| is_over_limit);
+        let silence_min = limit.unwrap_or(Duration::MAX).min(self.terms.deadline) / 2;
         if matches!(step, Step::TimedOut) && silence < silence_min {
             return Ok(());
         }
         self.coverage.count(if old.holder.is_some() { Case::SparedInStream } else { Case::SparedInTaker });
         require(new.failures <= old.failures && new.state != JobState::Dead, "neighbours", || {
-            format!("the healthy job {} uses an attempt of {worker:?} at {step:?}", old.offset)
+            format!("the healthy job {} uses an attempt of {worker:?} at {step:?}, after {silence:?}", old.offset)
         })
     }
 
