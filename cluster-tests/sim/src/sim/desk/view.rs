@@ -221,8 +221,9 @@ impl Judge<'_, '_> {
                 self.view.arrivals.push(job);
             }
             if new.has_body && new.is_saved && old.is_none_or(|old| !old.is_saved) {
+                let batch = self.group.batches().0 + u64::from(self.group.is_preparing());
                 // Until a coordinator has committed a batch, an uncommitted removal of its predecessor can still win.
-                self.view.saving.push((self.group.batches().0.max(1), place));
+                self.view.saving.push((batch.max(1), place));
             }
             if new.is_replaced && old.is_some_and(|old| !old.is_replaced) && !self.is_ordered(&job) {
                 return Err(("exits", format!("no request has replaced {job:?}")));
