@@ -142,9 +142,10 @@ fn hash_of(bytes: &[u8]) -> Hash64 {
 /// Judges a history with the checker. Returns the most severe finding, or `None` if the run passes.
 #[must_use]
 pub fn judge(history: &[Record<'_>]) -> Option<Failure> {
-    // Behind a narrow link, a reader can need more than the default time for the messages that it has missed.
+    // Behind a narrow link, a reader or a follower can need more than the default time for the messages that it has missed.
+    let within = Duration::from_secs(60);
     let options =
-        CheckOptions { findings_max: 1, caught_up_within: Duration::from_secs(60), ..CheckOptions::default() };
+        CheckOptions { findings_max: 1, caught_up_within: within, copies_within: within, ..CheckOptions::default() };
     let report = match check_records(history, options) {
         Ok(report) => report,
         Err(error) => return Some(Failure { rule: "history", words: error.to_string() }),
