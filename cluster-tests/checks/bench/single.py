@@ -183,13 +183,15 @@ def measure(broker: Broker, work: Work, side: Side, options: Namespace, perf_sec
     assert generator.returncode == 0, f"exit code {generator.returncode}: {complaint.decode()[-2000:]}"
     calls = meter.finish()
     report: Report = {**json.loads(output), "command": ["broky", *command], "exit_code": 0, "other_cores": disturbance.cores()}
-    assert not fault(report) and report["latency_us"], fault(report) or "no message was sent in the measured time"
+    assert not fault(report), fault(report)
+    latency = report["latency_us"]  # batches have none
+    assert latency or work.metric == "rate", "no message was sent in the measured time"
     seconds, cpu_seconds, wake_ups = (late - early for early, late in zip(before, after))
     rate = report["delivered_per_second"] / report["parameters"]["subscribers"]
     messages = rate * seconds
     assert messages, "no message arrived in the measured time"
     report["figures"] = {
-        "rate": rate, "p50": report["latency_us"]["p50"], "p99": report["latency_us"]["p99"],
+        "rate": rate, **({"p50": latency["p50"], "p99": latency["p99"]} if latency else {}),
         "cpu_us": 1e6 * cpu_seconds / messages, "wake_ups": wake_ups / messages, "generator": report["generator_cpu"],
         **({} if calls is None else {"system_calls": calls / messages}),
     }
