@@ -111,6 +111,11 @@ impl<'a> Lifecycle<'a> {
     pub(crate) fn remove(&mut self, key: Key<Job>, exit: Exit) {
         let job = &self.jobs[key];
         let Job { vbucket, offset, naming, state, .. } = *job;
+        // An inherited job can have succeeded already, and only wait for the end of its second run.
+        let exit = match (state, exit) {
+            (State::Unread, Exit::Dropped | Exit::Lost) if job.has_succeeded => Exit::Acked,
+            _ => exit,
+        };
         let mut successor = None;
         if naming != Naming::None {
             // Otherwise the states of a later job with this name could commit first.

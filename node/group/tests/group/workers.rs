@@ -249,6 +249,22 @@ fn late_success_survives_a_failover_during_the_second_run() {
 }
 
 #[test]
+fn late_success_is_no_loss_when_the_next_coordinator_makes_room() {
+    let queue =
+        &mut Coordinator::new(&[("mode", "key_affinity"), ("ack_deadline_ms", "3000"), ("backlog_max", "100000")]);
+    add(queue, 0..1);
+    let mut first = Worker::start(queue, A, false, 1);
+    queue.wait(DEADLINE);
+    Worker::start(queue, B, false, 1);
+    first.finish(queue, 0);
+    queue.save();
+    queue.fail_over();
+    queue.push_many(12, 10_000);
+    let stats = queue.group.stats();
+    assert_eq!((stats.messages_held, stats.lost_messages), (10, 2));
+}
+
+#[test]
 fn job_is_not_blamed_for_a_needless_run_beside_it() {
     let queue = &mut Coordinator::new(&[("max_attempts", "1"), ("ack_deadline_ms", "3000")]);
     add(queue, 0..2);

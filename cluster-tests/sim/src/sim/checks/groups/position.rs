@@ -60,7 +60,8 @@ impl Position {
 
     /// Counts the messages at these offsets as lost, if the coordinator has not read them and no member holds them.
     pub(super) fn lose_unclaimed(&mut self, offsets: Range<u64>) {
-        let lost = self.open.extract_if(offsets, |_, message| !message.is_read() && message.holder.is_none()).count();
+        let unclaimed = self.open.extract_if(offsets, |_, message| !message.is_read() && message.holder.is_none());
+        let lost = unclaimed.filter(|(_, message)| !message.has_succeeded).count();
         self.lost = self.lost.saturating_add(lost as u64);
     }
 
