@@ -60,7 +60,7 @@ impl Slots {
     pub(super) fn get_mut(&mut self, at: usize) -> Option<&mut Slot> {
         let page = self.pages.get_mut(at / PAGE_SLOTS).filter(|_| at < self.len)?;
         if !matches!(page, Page::Own(_)) {
-            *page = Page::Own(Box::new(*page.content()));
+            page.make_own();
         }
         let Page::Own(content) = page else { unreachable!("the page was just copied") };
         content.get_mut(at % PAGE_SLOTS)
@@ -81,6 +81,11 @@ impl Slots {
 }
 
 impl Page {
+    #[cold]
+    fn make_own(&mut self) {
+        *self = Self::Own(Box::new(*self.content()));
+    }
+
     fn content(&self) -> &Content {
         match self {
             Self::Unknown => &[Slot::UNKNOWN; PAGE_SLOTS],
