@@ -34,6 +34,9 @@ fn no_encoding_hides_elements_from_the_count() {
         ("repeats of the message", field(1, patterns(1)).repeat(PATTERNS_MAX + 1), ErrorCode::LimitExceeded),
         ("an unknown group", after(&[15 << 3 | 3, 15 << 3 | 4]), ErrorCode::LimitExceeded),
         ("an overlong length", after(&[15 << 3 | 2, 0x80, 0x80, 0x80, 0x80, 0x80, 0]), ErrorCode::LimitExceeded),
+        ("overlong keys", field(1, [1 << 3 | 0x82, 0, 0].repeat(PATTERNS_MAX + 1)), ErrorCode::LimitExceeded),
+        ("lengths of two bytes", field(1, [1 << 3 | 2, 0x80, 0].repeat(PATTERNS_MAX + 1)), ErrorCode::LimitExceeded),
+        ("a key of two bytes", after(&field(300, patterns(100))), ErrorCode::LimitExceeded),
         // prost decodes the inner field, and only then notices the end of the outer one.
         (
             "a field beyond its message",
