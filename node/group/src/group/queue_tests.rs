@@ -193,6 +193,22 @@ fn at_each_cut(options: &[(&str, &str)], prepare: impl Fn(&mut Stored), check: i
 }
 
 #[test]
+fn enqueued_jobs_are_encoded_in_few_steps_of_a_bounded_size() {
+    let mut stored = Stored::new(&[]);
+    let message = Message { payload: vec![0; 1_000].into(), ..Message::default() };
+    for _ in 0..2_000 {
+        stored.enqueue(NewJob { message: Some(message.clone()), ..NewJob::default() });
+    }
+    stored.group.await_batch();
+    let mut out = Outbox::default();
+    stored.group.flush(stored.now, &mut out);
+    let bytes = stored.group.record_bytes();
+    assert!(out.saved.is_empty() && (1 << 20..1_400_000).contains(&bytes), "{bytes}");
+    stored.group.flush(stored.now, &mut out);
+    assert!(out.saved.iter().map(|record| record.payload.len()).sum::<usize>() > 2_000_000);
+}
+
+#[test]
 fn replacement_and_its_answer_commit_together() {
     let prepare = |stored: &mut Stored| {
         stored.enqueue(named("old"));

@@ -33,6 +33,8 @@ pub const STORE_INTERVAL: Duration = Duration::from_millis(20);
 pub const CURSORS_WAIT: Duration = Duration::from_millis(150);
 /// One batch of records has about this many bytes of new chunks: 2 MiB.
 const BATCH_BYTES: usize = 2 << 20;
+/// One step encodes about this many bytes while callers wait for their enqueued jobs. Each further step would delay them.
+const AWAITED_STEP_BYTES: usize = 1 << 20;
 
 /// The new chunks of the next batch. Each takes a step, because a whole batch would stall the node's other clients.
 #[derive(Default)]
@@ -125,16 +127,23 @@ impl ProgressStore {
         !self.prepared.records.is_empty()
     }
 
-    /// Adds a chunk to the batch that is due. Returns whether it has all that it needs, so that it can begin.
+    /// Adds one step's chunks to the batch that is due. Returns whether it has all that it needs, so that it can begin.
     pub(crate) fn prepare_batch(&mut self, jobs: &mut Jobs, limit: &Limit) -> bool {
         self.prepared.takes_young |= limit.has_too_many_unsaved(jobs);
         if !limit.may_save() {
             return true;
         }
         let takes_young = |this: &Self| this.prepared.takes_young || this.saves_all || this.has_unsaved_enqueued();
-        let keys = self.take_unsaved(jobs, takes_young(self));
-        if !keys.is_empty() {
+        let step_end = self.prepared.bytes + AWAITED_STEP_BYTES;
+        loop {
+            let keys = self.take_unsaved(jobs, takes_young(self));
+            if keys.is_empty() {
+                break;
+            }
             self.save(&keys, jobs);
+            if !self.has_unsaved_enqueued() || self.prepared.bytes >= step_end {
+                break;
+            }
         }
         self.prepared.bytes >= BATCH_BYTES || jobs.next_to_save(takes_young(self)).is_none()
     }
