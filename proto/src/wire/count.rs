@@ -3,8 +3,8 @@
 //! An empty element takes two bytes on the wire, and up to 500 in memory. So a limit on a request's size does not bound
 //! its decoded form. The count allocates nothing.
 //!
-//! **Invariant:** the count sees each element that prost would decode. So it leaves each unusual field to prost, adds up
-//! the repeats of a nested message as prost merges them, and rejects a request that it cannot read to its end.
+//! **Invariant:** the count sees each element that prost would decode. So it uses prost's own primitives, adds up the
+//! repeats of a nested message as prost merges them, and rejects a request that it cannot read to its end.
 
 use prost::DecodeError;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -105,15 +105,17 @@ impl Shape {
 
     /// The shapes bound the depth of the recursion.
     fn count(self, mut message: &[u8], counts: &mut [usize]) -> Result<(), DecodeError> {
-        while !message.is_empty() {
-            let Some((number, value)) = next_field(&mut message)? else { continue };
-            let Some((_, list, inner)) = self.0.iter().find(|(own, ..)| *own == number) else { continue };
+        while !message.is_empty() && !self.0.is_empty() {
+            let (number, wire_type) = decode_key(&mut message)?;
+            let mut value = message;
+            skip_field(wire_type, number, &mut message, DecodeContext::default())?;
+            let known = self.0.iter().find(|(own, ..)| *own == number && wire_type == WireType::LengthDelimited);
+            let Some((_, list, inner)) = known else { continue };
             if let Some(count) = list.and_then(|list| counts.get_mut(list as usize)) {
                 *count += 1;
             }
-            if !inner.0.is_empty() {
-                inner.count(value, counts)?;
-            }
+            decode_varint(&mut value)?;
+            inner.count(value.split_at(value.len() - message.len()).0, counts)?;
             if matches!(list, Some(List::NewJobs))
                 && let Ok([own, earlier]) =
                     counts.get_disjoint_mut([List::Headers as usize, List::EarlierHeaders as usize])
@@ -124,40 +126,6 @@ impl Shape {
         }
         Ok(())
     }
-}
-
-/// Passes a field. Returns its number and its value, if it is length-delimited.
-#[inline(always)]
-fn next_field<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, DecodeError> {
-    // Nearly all fields have a key and a length of up to two bytes each. Calls of prost would cost more than the rest.
-    let (key, rest) = match **message {
-        [key @ 8..0x80, ref rest @ ..] => (u32::from(key), rest),
-        [low @ 0x80..=0xff, high @ 1..0x80, ref rest @ ..] => (u32::from(low & 0x7f) | u32::from(high) << 7, rest),
-        _ => return next_rare_field(message),
-    };
-    let (len, rest) = match *rest {
-        [low @ ..0x80, ref rest @ ..] => (usize::from(low), rest),
-        [low, high @ ..0x80, ref rest @ ..] => (usize::from(low & 0x7f) | usize::from(high) << 7, rest),
-        _ => return next_rare_field(message),
-    };
-    match rest.split_at_checked(len) {
-        Some((value, rest)) if key & 7 == WireType::LengthDelimited as u32 => {
-            *message = rest;
-            Ok(Some((key >> 3, value)))
-        }
-        _ => next_rare_field(message),
-    }
-}
-
-fn next_rare_field<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, DecodeError> {
-    let (number, wire_type) = decode_key(message)?;
-    let mut value = *message;
-    skip_field(wire_type, number, message, DecodeContext::default())?;
-    if wire_type != WireType::LengthDelimited {
-        return Ok(None);
-    }
-    decode_varint(&mut value)?;
-    Ok(Some((number, value.split_at(value.len() - message.len()).0)))
 }
 
 const fn list(number: u32, kind: List) -> (u32, Option<List>, Shape) {
