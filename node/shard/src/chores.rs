@@ -23,7 +23,7 @@ pub(crate) enum Chore {
     SendValues(SessionId),
     /// Free more retained values of discarded logs.
     FreeValues,
-    /// Go on with an eviction.
+    /// Continue an eviction.
     MakeRoom,
     /// Run a [step](broky_delivery::Delivery::step) of the subscriptions and relays.
     Delivery,

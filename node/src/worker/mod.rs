@@ -198,7 +198,7 @@ impl Worker {
         }
     }
 
-    /// Runs `work` to completion: flushes what it has stored at once, unless other tasks are ready to add their messages.
+    /// Runs `work` to completion: flushes its messages at once, unless other tasks are ready to add theirs.
     #[inline]
     fn flushing<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
         let (done, must_flush) = self.shard.hold_flush(work);

@@ -37,7 +37,7 @@ impl Allocator<'_> {
         }
     }
 
-    /// Evicts what cannot wait for the chore. If `need` is given, an arena for `need` more bytes has to fit as well.
+    /// Evicts now, if the chore would be too late. If `need` is given, an arena for `need` more bytes has to fit as well.
     ///
     /// Returns false when the node's limit is still exceeded, and this shard could not make room for `need` either.
     pub(super) fn free(&mut self, need: Option<usize>, out: &mut Outbox) -> bool {
