@@ -123,6 +123,7 @@ impl Shell {
                 shards = ended => shards.unwrap_or_default(),
                 never = helping => match never {},
             };
+            admin.until_losses_are_recorded().await;
             serving.abort();
             self.control.halt().await;
             shards

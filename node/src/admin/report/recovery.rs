@@ -28,6 +28,8 @@ use crate::worker::{Recovered, Recovery, ToWorker, now_unix_ns};
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 /// The pause after a proposal, so that the next one has the news of many vbuckets.
 const NOTE_PAUSE: Duration = Duration::from_millis(100);
+/// A stop waits this long for the record. Without a majority of the voters, it waits in vain.
+const RECORDED_WITHIN: Duration = Duration::from_secs(3);
 /// How often a node looks whether an hour of the report is over.
 const LOOK_EVERY: Duration = Duration::from_mins(1);
 
@@ -93,6 +95,22 @@ pub(crate) async fn keep_recording(admin: Arc<Admin>) {
 }
 
 impl Admin {
+    /// Waits until the cluster's record has each loss that only this process knows. Call this before the process ends.
+    pub(crate) async fn until_losses_are_recorded(&self) {
+        let mut maps = self.control.map();
+        let recorded = async {
+            loop {
+                let map = maps.borrow_and_update().clone();
+                if self.next_note(&map).is_none() || maps.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        if tokio::time::timeout(RECORDED_WITHIN, recorded).await.is_err() {
+            tracing::warn!("the cluster has not recorded a loss that this node has seen: the status may lack its details");
+        }
+    }
+
     /// The facts that this process knows, and the record lacks.
     fn next_note(&self, map: &ClusterMap) -> Option<Command> {
         // The calendar clock is aligned when the workers start.
