@@ -21,8 +21,8 @@ const PERIOD: Duration = Duration::from_secs(10);
 pub(crate) struct Latencies {
     /// The number of requests in each bucket. The last bucket has the requests above the highest limit.
     counts: [u64; LIMITS_US.len() + 1],
-    sum: Duration,
-    longest: Duration,
+    sum_ns: u128,
+    longest_ns: u64,
 }
 
 /// All times of one kind, and the recent ones.
@@ -80,21 +80,21 @@ impl std::iter::Sum for Latencies {
 impl Latencies {
     fn add(&mut self, time: Duration) {
         // Most times are in the first bucket.
-        let micros = time.as_secs().saturating_mul(1_000_000).saturating_add(time.subsec_micros().into());
-        let class = LIMITS_US.iter().take_while(|limit| **limit < micros).count();
+        let nanos = time.as_secs().saturating_mul(1_000_000_000).saturating_add(time.subsec_nanos().into());
+        let class = LIMITS_US.iter().take_while(|limit| **limit * 1_000 < nanos).count();
         if let Some(count) = self.counts.get_mut(class) {
             *count += 1;
         }
-        self.sum += time;
-        self.longest = self.longest.max(time);
+        self.sum_ns += u128::from(nanos);
+        self.longest_ns = self.longest_ns.max(nanos);
     }
 
     /// Adds the requests of another histogram.
     #[must_use]
     pub(crate) fn merge(mut self, other: &Self) -> Self {
         self.counts.iter_mut().zip(other.counts).for_each(|(count, other)| *count += other);
-        self.sum += other.sum;
-        self.longest = self.longest.max(other.longest);
+        self.sum_ns += other.sum_ns;
+        self.longest_ns = self.longest_ns.max(other.longest_ns);
         self
     }
 
@@ -104,7 +104,7 @@ impl Latencies {
     }
 
     pub(crate) fn longest(&self) -> Duration {
-        self.longest
+        Duration::from_nanos(self.longest_ns)
     }
 
     /// A limit that 99 % of the times keep. `None` without any time.
@@ -115,12 +115,12 @@ impl Latencies {
             above -= count;
             *count > 0 && above <= total / 100
         })?;
-        Some(limit.map_or(self.longest, |limit| limit.min(self.longest)))
+        Some(limit.map_or(self.longest(), |limit| limit.min(self.longest())))
     }
 
     /// The total time of all timed requests.
     pub(crate) fn sum(&self) -> Duration {
-        self.sum
+        Duration::from_micros((self.sum_ns / 1_000).try_into().unwrap_or(u64::MAX))
     }
 }
 

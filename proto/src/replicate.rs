@@ -11,7 +11,7 @@ use thiserror::Error;
 
 use crate::data_v1::{Attach, Begin, Committed, Ping, Synced, ToFollower, ToLeader, to_follower, to_leader};
 use crate::id::{Epoch, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
-use crate::wire::{TAG_BLOCK, WireError, scan_block};
+use crate::wire::{TAG_BLOCK, WireError, scan_ack, scan_block};
 
 /// The maximum length of a frame, in bytes. It must leave room for a header and the largest block. That is a block with
 /// the largest push request, or a block that helps a follower catch up.
@@ -160,6 +160,9 @@ pub fn decode_to_follower(bytes: Bytes) -> Result<FromLeader, PeerError> {
 /// # Errors
 /// See [`PeerError`].
 pub fn decode_to_leader(bytes: Bytes) -> Result<to_leader::Frame, PeerError> {
+    if let Some(ack) = scan_ack(&bytes) {
+        return Ok(to_leader::Frame::Ack(ack));
+    }
     ToLeader::decode(&bytes[..])?.frame.ok_or_else(|| PeerError::Malformed("an empty frame".to_owned()))
 }
 
@@ -297,6 +300,22 @@ mod tests {
                 let expected = to_follower::Frame::Block(generated(&block).into());
                 prop_assert_eq!(ToFollower::decode(&*frame).unwrap().frame, Some(expected));
             }
+        }
+
+        #[test]
+        fn whole_or_changed_ack_is_read_as_prost_reads_it(
+            numbers in [number(), number(), number()],
+            change in prop::option::of(any::<(usize, u8)>()),
+        ) {
+            let [seq, received_bytes, map_version] = numbers;
+            let ack = crate::data_v1::Ack { seq, received_bytes, map_version, ..Default::default() };
+            let mut frame = ToLeader { frame: Some(to_leader::Frame::Ack(ack)) }.encode_to_vec();
+            if let Some((at, byte)) = change {
+                let at = at % frame.len();
+                frame[at] = byte;
+            }
+            let expected = ToLeader::decode(&*frame).ok().and_then(|it| it.frame);
+            prop_assert_eq!(decode_to_leader(frame.into()).ok(), expected);
         }
 
         #[test]

@@ -9,6 +9,7 @@ pub struct Timestamp(pub u64);
 
 impl Timestamp {
     /// The time `duration` later. It saturates at `u64::MAX`.
+    #[inline]
     #[must_use]
     pub fn plus(self, duration: Duration) -> Self {
         Self(self.0.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)))

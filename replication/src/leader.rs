@@ -230,12 +230,9 @@ impl Leader {
     ///
     /// `None` if a follower in the maximal ISR has not reported its log end yet.
     fn least_log_end(&self, log_end: Offset) -> Option<Offset> {
-        let mut least = log_end;
-        for member in self.maximal() {
-            if member != self.me {
-                least = least.min(self.log_end_of(member)?);
-            }
-        }
+        let with =
+            |least: Offset, member| Some(if member == self.me { least } else { least.min(self.log_end_of(member)?) });
+        let least = self.maximal().try_fold(log_end, with)?;
         Some(self.awaited.iter().filter_map(|member| self.log_end_of(*member)).fold(least, Offset::min))
     }
 

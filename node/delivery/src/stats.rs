@@ -38,7 +38,11 @@ impl DeliveryStats {
     }
 
     /// Adds the gaps to the counters. Returns their total length in offsets, ignoring gaps of unknown length.
+    #[inline]
     pub(crate) fn count_gaps(&mut self, gaps: &[v1::Gap]) -> u64 {
+        if gaps.is_empty() {
+            return 0;
+        }
         let (missed_messages, uncounted) = sum_gaps(gaps);
         self.gaps += gaps.len() as u64;
         let is_eviction = |gap: &&v1::Gap| matches!(gap.reason(), v1::GapReason::Slow | v1::GapReason::Evicted);

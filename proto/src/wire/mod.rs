@@ -27,7 +27,7 @@ pub use message::{Fields, Span};
 pub use push::{Entry, Push, Rejected, scan_push};
 pub use reader::{WireError, delimited_fields};
 pub use replicated::EncodedHeader;
-pub(crate) use replicated::{TAG_BLOCK, scan_block};
+pub(crate) use replicated::{TAG_BLOCK, scan_ack, scan_block};
 pub use stored::{
     Part, Stored, TS_CLUSTER_LEN, append_moved, append_stored, delivered_messages, scan_delivery, stored_len,
     stored_len_max, stored_messages, stored_position,

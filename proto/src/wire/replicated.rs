@@ -7,7 +7,7 @@ use prost::Message as _;
 
 use super::reader::{FIXED32, LEN, Reader, VARINT, WireError, long_varint};
 use super::stored::varint_len;
-use crate::data_v1::Committed;
+use crate::data_v1::{Ack, Committed};
 use crate::frame::{PREFIX_LEN, prefix};
 use crate::id::{Epoch, Offset, ProducerId, Sequence, VBucketId};
 use crate::replicate::{BlockHeader, PeerError, ReplicatedBlock, ReplicatedOrigin, ReplicatedRun};
@@ -104,7 +104,7 @@ pub(crate) fn scan_block(frame: &Bytes) -> Result<ReplicatedBlock, PeerError> {
             (11, VARINT) => block.header.has_system = reader.varint()? != 0,
             (12, VARINT) => block.header.is_committed = reader.varint()? != 0,
             (13, FIXED32) => block.header.crc32 = reader.fixed32()?,
-            (14, LEN) => block.committed.get_or_insert_default().merge(reader.delimited()?)?,
+            (14, LEN) => merge_committed(block.committed.get_or_insert_default(), reader.delimited()?)?,
             (15, LEN) => block.messages = frame.slice_ref(reader.delimited()?),
             (16, VARINT) => block.header.has_retained = reader.varint()? != 0,
             (17, VARINT) => block.header.has_ttl = reader.varint()? != 0,
@@ -116,6 +116,38 @@ pub(crate) fn scan_block(frame: &Bytes) -> Result<ReplicatedBlock, PeerError> {
     block.header.runs = runs_of([vbuckets, leader_epochs, epochs, firsts, counts])?;
     block.header.origins = origins_of(origins)?;
     Ok(block)
+}
+
+/// Mostly, a block names only earlier blocks that are committed whole.
+fn merge_committed(committed: &mut Committed, encoded: &[u8]) -> Result<(), PeerError> {
+    let Some(mut seqs) = only_field(encoded, 1) else { return Ok(committed.merge(encoded)?) };
+    committed.seqs.reserve_exact(seqs.len());
+    while !seqs.is_empty() {
+        committed.seqs.push(take(&mut seqs)?);
+    }
+    Ok(())
+}
+
+/// Reads a `ToLeader` with the usual acknowledgement, which has only numbers. `None` for each other frame.
+#[inline]
+pub(crate) fn scan_ack(frame: &[u8]) -> Option<Ack> {
+    let mut rest = only_field(frame, 2)?;
+    let mut numbers = [0; 3];
+    for (number, field) in numbers.iter_mut().zip(1_u8..4) {
+        if let Some(value) = rest.strip_prefix(&[field << 3 | VARINT]) {
+            rest = value;
+            *number = take(&mut rest).ok()?;
+        }
+    }
+    let [seq, received_bytes, map_version] = numbers;
+    rest.is_empty().then(|| Ack { seq, received_bytes, map_version, ..Ack::default() })
+}
+
+/// The content of a message's only field, if that has this number and is short.
+#[inline(always)]
+fn only_field(message: &[u8], field: u8) -> Option<&[u8]> {
+    let [tag, len @ ..0x80, content @ ..] = message else { return None };
+    (*tag == field << 3 | LEN && usize::from(*len) == content.len()).then_some(content)
 }
 
 fn runs_of(lists: [&[u8]; 5]) -> Result<Vec<ReplicatedRun>, PeerError> {

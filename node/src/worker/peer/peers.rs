@@ -95,7 +95,7 @@ impl Peers {
     }
 
     pub(super) fn time_of(&self, at: Instant) -> Timestamp {
-        Timestamp(0).plus(Duration::from_secs(86_400) + at.duration_since(self.started))
+        Timestamp(86_400_000_000_000).plus(at.duration_since(self.started))
     }
 
     /// The next unused id, for streams and sessions.
