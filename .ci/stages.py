@@ -65,7 +65,8 @@ SHORT_CHAOS = f"{CHAOS} --binary {BROKY} --minutes 0.25"
 OWN_CGROUP = "$([ ! -e /sys/fs/cgroup/cgroup.controllers ] || [ ! -d /run/systemd/system ] || echo systemd-run --scope -p Delegate=yes)"
 # Clippy checks each crate while it is compiled. A separate `cargo clippy` would check all crates a second time.
 CLIPPY = {"RUSTC_WORKSPACE_WRAPPER": str(ROOT / ".ci/clippy-rustc"), "CARGO_INCREMENTAL": "0"}
-WAITS_TOOLS = ("linux", "root", "network-lab", "clients", "languages", "grpc-go", "nginx", "haproxy")
+WAITS_TOOLS = ("linux", "root", "network-lab", "clients", "languages", "grpc-go", "grpc-java", "nginx", "haproxy")
+STUBS_TOOLS = ("linux", "clients", "languages", "grpc-go", "grpc-java")
 HOURS = 12 * 60
 
 COMPUTES, WAITS, STRAINS, MEASURES = Load
@@ -166,9 +167,13 @@ TABLE = [
           "scripts/check client-packages", needs=("build-go",), tools=("languages",)),
     Stage("interop", GATE, WAITS, "generated gRPC clients, reflection and promtool", f"scripts/check interop --binary {BROKY}",
           needs=("build-release",), tools=("linux", "clients", "prometheus")),
-    Stage("feeds", GATE, WAITS, "grpcurl, and the manual's gRPC programs in three languages through kills and freezes",
+    Stage("feeds", GATE, WAITS, "grpcurl, and the manual's gRPC programs in four languages through kills and freezes",
           f"scripts/check feeds --binary {BROKY}", needs=("build-release", "build-go", "clippy"),
-          tools=("linux", "clients", "languages", "grpcurl", "grpc-go")),
+          tools=("linux", "clients", "languages", "grpcurl", "grpc-go", "grpc-java")),
+    Stage("stubs", GATE, STRAINS, "batches, readers and workers in Python, Go and Java under broky chaos",
+          f"scripts/check stubs --binary {BROKY} default", needs=("build-release", "build-go"), tools=STUBS_TOOLS),
+    Stage("stubs-all", LONG, MEASURES, "the same with a limit for waits, and with gaps and crashes",
+          f"scripts/check stubs --binary {BROKY} --seed 2 --max-wait 15s", needs=("build-release", "build-go"), tools=STUBS_TOOLS),
     Stage("waits", GATE, STRAINS, "each kind of client leaves a node that is cut off, and reads from a lone survivor",
           f"scripts/check waits --binary {BROKY} --wheel {WHEEL}/*.whl --quick direct haproxy survivor",
           needs=("build-release", "build-wheel", "build-go"), tools=WAITS_TOOLS),
@@ -363,8 +368,7 @@ TABLE = [
           scripts/bench/tasks --binary {BROKY} --runs 1 --tasks 100
           scripts/bench/channels --binary {BROKY} --runs 1
           scripts/bench/reads --binary {BROKY} --calls 500
-          scripts/bench/pubsub --binary {BROKY} --calls 100
-          scripts/bench/counts --broky {BROKY} --shapes 3x1 --works burst,forwarded --seconds 1
+          scripts/bench/counts --broky {BROKY} --shapes 3x1 --works burst,forwarded,stock --seconds 1
           scripts/bench/failover --broky {BROKY} --runs 1
           scripts/bench/kcat --binary {BROKY} --topic bench --fill 10000 --runs 1
           scripts/bench/logins --binary {BROKY} --runs 1
@@ -376,7 +380,7 @@ TABLE = [
           scripts/bench/compare --broky {BROKY} --quick --rows 1-1-128 --quiet-wait 0 --retries 0 --report-only --out target/ci/compare.json
           scripts/bench/plot target/ci/compare.json --out target/ci/compare.svg""",
           needs=("build-release", "build-fast-wheel", "build-old", "build-harness"),
-          tools=("linux", "root", "nats", "valkey", "bench", "bench-peers", "valgrind")),
+          tools=("linux", "root", "nats", "valkey", "bench", "bench-peers", "valgrind", "languages", "grpc-go", "nats-go")),
     Stage("crowd", LONG, MEASURES, "10,000 idle groups: their memory, their failover, and their cost for other pushes",
           f"scripts/check crowd --binary {BROKY}", needs=("build-release",), tools=("linux",)),
     Stage("subscribers-long", LONG, MEASURES, "90,000 subscribers on nine nodes; a flood, a join, a stop and a full node; their benchmark", f"""

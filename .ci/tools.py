@@ -230,5 +230,8 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     "grpcurl": partial(conda, "grpcurl", "grpcurl=1.9"),
     "grpc-go": partial(debian, protoc_gen_go_grpc="protoc-gen-go-grpc protoc-gen-go golang-github-golang-protobuf-1-5-dev"
                        " golang-google-grpc-dev"),
+    "grpc-java": partial(debian, grpc_java_plugin="protobuf-compiler-grpc-java-plugin protobuf-compiler default-jdk-headless libgrpc-java"
+                         " libnetty-java libperfmark-java libprotobuf-java"),
+    "nats-go": lambda: None if Path("/usr/share/gocode/src/github.com/nats-io/nats.go").is_dir() else apt("golang-github-nats-io-go-nats-dev"),
     "curl": partial(debian, curl="curl"),
 }

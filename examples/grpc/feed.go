@@ -2,15 +2,19 @@
 
 // A feed that survives failovers, with the generated client of PubSub. docs/grpc.md says how to build it.
 //
-// "feed push" pushes the lines of its input, and "feed sub" prints them. BROKY_SERVER lists the nodes.
+// "feed push" pushes the lines of its input, and "feed sub" prints them. Each instance of "feed work GROUP [PATTERN ...]" prints its
+// share of them. BROKY_SERVER lists the nodes.
 package main
 
 import (
 	"bufio"
+	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
 	_ "embed"
 	"fmt"
+	"io"
 	"log"
 	"os"
 	"strings"
@@ -33,30 +37,68 @@ var connection *grpc.ClientConn
 
 func main() {
 	connection = connect()
-	if len(os.Args) > 1 && os.Args[1] == "push" {
-		lines := bufio.NewScanner(os.Stdin)
-		for lines.Scan() {
-			request := &pb.PushRequest{Key: "orders.eu", Payload: lines.Bytes(), RetryKey: rand.Text()}
-			retry(5*time.Second, func(ctx context.Context, broky pb.PubSubClient) error {
-				_, err := broky.Push(ctx, request)
-				if err != nil {
-					log.Print(err)
-				}
-				return err
-			})
-		}
-		check(lines.Err())
-		return
+	switch {
+	case len(os.Args) > 1 && os.Args[1] == "push":
+		push()
+	case len(os.Args) > 2 && os.Args[1] == "work":
+		work(os.Args[2], os.Args[3:])
+	default:
+		request := &pb.SubscribeRequest{Patterns: []string{"orders.*"}, Start: pb.SubscribeRequest_EARLIEST, ShortTokens: true}
+		retry(10*time.Second, func(ctx context.Context, broky pb.PubSubClient) error { return read(ctx, broky, request) })
 	}
-	request := &pb.SubscribeRequest{Patterns: []string{"orders.*"}, Start: pb.SubscribeRequest_EARLIEST}
-	retry(10*time.Second, func(ctx context.Context, broky pb.PubSubClient) error { return read(ctx, broky, request) })
+}
+
+// push sends the lines that have arrived as one batch.
+func push() {
+	input := bufio.NewReader(os.Stdin)
+	batch := &pb.PushBatchRequest{RetryKey: rand.Text()}
+	for {
+		line, err := input.ReadBytes('\n')
+		if len(line) == 0 && err == io.EOF {
+			return
+		} else if err != io.EOF {
+			check(err)
+		}
+		batch.Messages = append(batch.Messages, &pb.PushRequest{Key: "orders.eu", Payload: bytes.TrimSpace(line)})
+		if input.Buffered() == 0 || len(batch.Messages) == 1000 {
+			batch.Number++
+			call(pb.PubSubClient.PushBatch, batch)
+			batch.Messages = nil
+		}
+	}
+}
+
+func work(group string, patterns []string) {
+	take := &pb.TakeRequest{Group: group, Patterns: patterns, Member: rand.Text()}
+	for {
+		take.Sequence++
+		taken := call(pb.PubSubClient.Take, take)
+		for _, gap := range taken.Gaps {
+			log.Print("the group has lost jobs: ", gap)
+		}
+		for _, job := range taken.Jobs {
+			fmt.Println(string(job.Message.Payload))
+			call(pb.PubSubClient.Settle, &pb.SettleRequest{Group: group, Member: take.Member, Receipts: []string{job.Receipt}})
+		}
+	}
+}
+
+// call repeats a request until it has a response.
+func call[Q, R any](method func(pb.PubSubClient, context.Context, Q, ...grpc.CallOption) (R, error), request Q) (response R) {
+	retry(5*time.Second, func(ctx context.Context, broky pb.PubSubClient) (err error) {
+		if response, err = method(broky, ctx, request); err != nil {
+			log.Print(err)
+		}
+		return err
+	})
+	return response
 }
 
 // retry gives each attempt a deadline. After a failure it connects again, and so leaves out a frozen node.
-func retry(timeout time.Duration, call func(context.Context, pb.PubSubClient) error) {
+func retry(timeout time.Duration, attempt func(context.Context, pb.PubSubClient) error) {
 	for {
 		ctx, cancel := context.WithTimeout(context.Background(), timeout)
-		err := call(ctx, pb.NewPubSubClient(connection))
+		err := attempt(ctx, pb.NewPubSubClient(connection))
 		cancel()
 		switch status.Code(err) {
 		case codes.Unavailable, codes.DeadlineExceeded, codes.Internal, codes.Canceled:
@@ -86,7 +128,7 @@ func read(ctx context.Context, broky pb.PubSubClient, request *pb.SubscribeReque
 		for _, message := range batch.Messages {
 			fmt.Println(string(message.Payload))
 		}
-		request.ResumeToken = batch.ResumeToken
+		request.ResumeToken = cmp.Or(batch.ResumeToken, request.ResumeToken+batch.TokenSuffix)
 	}
 }
 

@@ -128,6 +128,8 @@ impl Offset {
 impl Sequence {
     /// The upper half of the sequences that mark a retry key. No count and no clock reaches it.
     const RETRY_KEY_MARK: u64 = 0xf3b5_9e27;
+    /// The top byte of the sequences of [`Sequence::of_batch`].
+    const BATCH_MARK: u64 = 0xf2;
 
     /// The sequence of a single message whose producer id is the hash of a retry key. A retry has the same fingerprint.
     #[must_use]
@@ -140,6 +142,27 @@ impl Sequence {
     #[must_use]
     pub fn is_retry_key(self) -> bool {
         self.0 >> 32 == Self::RETRY_KEY_MARK
+    }
+
+    /// The sequence of the first message of a batch with a retry key. From the top, its bits are a mark (8), the number of
+    /// the batch (32), a fingerprint of its content (14), and the index of the message (10).
+    #[must_use]
+    pub fn of_batch(number: u32, fingerprint: u32) -> Self {
+        Self(Self::BATCH_MARK << 56 | u64::from(number) << 24 | u64::from(fingerprint & 0x3fff) << 10)
+    }
+
+    /// Whether this is the sequence of a message in such a batch. The epoch of a batch is its number.
+    #[inline]
+    #[must_use]
+    pub fn is_of_batch(self, epoch: ProducerEpoch) -> bool {
+        self.0 >> 24 == Self::BATCH_MARK << 32 | u64::from(epoch.0)
+    }
+
+    /// Whether two sequences are of the batch with this epoch, but of different content.
+    #[inline]
+    #[must_use]
+    pub fn contradicts(self, other: Self, epoch: ProducerEpoch) -> bool {
+        self.is_of_batch(epoch) && other.is_of_batch(epoch) && self.0 >> 10 != other.0 >> 10
     }
 
     /// The sequence `count` messages later. It saturates at `u64::MAX`.

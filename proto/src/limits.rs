@@ -13,6 +13,8 @@ pub const DELIVERY_BYTES_MAX: usize = 2 << 20;
 /// The most messages in one `PushRequest`. The size limit alone is too weak: an empty message takes two bytes, so two
 /// million fit into 4 MiB.
 pub const BATCH_MESSAGES_MAX: usize = 65_536;
+/// The most messages of `PubSub.PushBatch`. A failure names the outcome of each in its metadata, which proxies limit to 4 KiB.
+pub const PUBSUB_BATCH_MESSAGES_MAX: usize = 1 << 10;
 /// Maximum size of one encoded `SubscribeRequest`: 4 MiB.
 pub const SUBSCRIBE_REQUEST_BYTES_MAX: usize = 4 << 20;
 /// The most elements of one request in lists without a limit of their own, such as headers, cursors and settlements.

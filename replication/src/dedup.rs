@@ -58,7 +58,7 @@ pub enum Verdict {
     ///
     /// For example, a vbucket loses all replicas, and its new log receives sequence 7 before the retry of sequence 5.
     ///
-    /// Also the verdict for a retry key that belongs to another message.
+    /// Also the verdict for a retry key that belongs to another message or batch.
     TooLow,
     /// The replica cannot tell whether the message is stored. The message's sequence is below all remembered sequences,
     /// and the replica may have evicted earlier state of this producer.
@@ -149,6 +149,9 @@ impl Dedup {
         let Some(known) = self.producers.get(message.producer).filter(|_| !message.sequence.is_retry_key()) else {
             return self.check_key(message);
         };
+        if message.sequence.contradicts(known.last, message.epoch) {
+            return Verdict::TooLow;
+        }
         if message.sequence <= known.last {
             return known.find(message.sequence, self.has_forgotten);
         }
@@ -158,8 +161,18 @@ impl Dedup {
     /// The verdict for a retry key, or for an unknown producer.
     ///
     /// Until an upgrade has ended, nodes send an `Idempotency-Key` as sequence 1 of a producer. Its retry can have the other form.
+    ///
+    /// The key of a signed token's subject has two forms too. Their ids differ by the bits of the producer epoch.
     fn check_key(&self, message: Numbered) -> Verdict {
         const OLDER_FORM: Sequence = Sequence(1);
+        if message.sequence.is_retry_key()
+            && message.epoch.0 != 0
+            && let Some((sequence, offset)) =
+                self.retry_keys.find(ProducerId(message.producer.0 ^ u64::from(message.epoch.0)))
+            && sequence == message.sequence
+        {
+            return Verdict::Duplicate(Some(offset));
+        }
         match (self.retry_keys.find(message.producer), self.producers.get(message.producer)) {
             (Some((sequence, offset)), _) if [sequence, OLDER_FORM].contains(&message.sequence) => {
                 Verdict::Duplicate(Some(offset))
@@ -171,15 +184,19 @@ impl Dedup {
     }
 
     /// If the messages are certainly new, records them as [`Dedup::stored`] does. Otherwise changes nothing, and
-    /// returns false. They are certainly new if the producer is unknown, or if all these conditions hold:
+    /// returns false. They are certainly new if the producer is unknown, or if both conditions hold:
     /// - Their sequences are above the producer's last stored sequence.
-    /// - The producer epoch has not changed.
-    /// - No rejected message of the producer awaits its retry.
+    /// - The producer epoch has risen. Or it has not changed, and no rejected message of the producer awaits its retry.
     #[inline(always)]
     pub fn store_if_new(&mut self, message: Numbered, count: u64, offset: Offset, committed: Offset) -> bool {
         match self.producers.get_mut(message.producer).filter(|_| !message.sequence.is_retry_key()) {
+            Some(known) if message.sequence.contradicts(known.last, message.epoch) => return false,
             Some(known) if known.order.is_in_order(message.epoch) && message.sequence > known.last => {
                 known.note_run(SequenceRun { first: message.sequence, count, offset }, committed);
+            }
+            Some(known) if known.order.is_before(message.epoch) && message.sequence > known.last => {
+                known.note_run(SequenceRun { first: message.sequence, count, offset }, committed);
+                known.order.pass(message.epoch, known.last);
             }
             Some(_) => return false,
             None => {

@@ -139,6 +139,8 @@ fn store_if_new_needs_a_higher_sequence_and_no_pending_retry() {
     assert!(dedup.clone().store_if_new(message(8), 1, Offset(100), Offset(0)));
     dedup.refused(message(9), Offset(3));
     assert!(!dedup.clone().store_if_new(message(9), 1, Offset(100), Offset(0)), "the rejected message comes first");
+    assert!(dedup.store_if_new(again(9), 1, Offset(100), Offset(0)));
+    assert_eq!(dedup.check(message(10)), Verdict::OutOfSequence, "the old epoch is over");
 }
 
 #[test]

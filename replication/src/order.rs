@@ -65,6 +65,12 @@ impl ProducerOrder {
         self.epoch == epoch && self.rejected.is_none()
     }
 
+    /// Whether `epoch` is newer than each one that has arrived.
+    #[inline]
+    pub(crate) fn is_before(&self, epoch: ProducerEpoch) -> bool {
+        self.epoch < epoch
+    }
+
     /// Whether storing this message now keeps the producer's order. False if its producer epoch is outdated, or if an
     /// earlier, rejected message must be retried first.
     ///

@@ -115,6 +115,36 @@ mod tests {
     }
 
     #[test]
+    fn key_of_a_subject_is_found_in_either_form_but_not_by_another_subject() {
+        let shared = |subject| Numbered { epoch: ProducerEpoch(subject), ..keyed(1 << 40) };
+        let own = |subject| Numbered { producer: ProducerId(1 << 40 ^ u64::from(subject)), ..shared(subject) };
+        for (first, retry) in [(keyed(1 << 40), own(5)), (shared(5), own(5)), (own(5), shared(5))] {
+            let mut dedup = Dedup::default();
+            assert!(dedup.store_if_new(first, 1, Offset(3), Offset(3)));
+            assert!(!dedup.store_if_new(retry, 1, Offset(4), Offset(4)));
+            assert_eq!(dedup.check(retry), duplicate(3));
+        }
+        let mut dedup = Dedup::default();
+        assert!([5, 6].into_iter().all(|it| dedup.store_if_new(own(it), 1, Offset(it.into()), Offset(0))));
+    }
+
+    #[test]
+    fn batch_with_another_fingerprint_is_rejected_but_the_next_number_is_new() {
+        let batch = |number, fingerprint| Numbered {
+            sequence: Sequence::of_batch(number, fingerprint),
+            epoch: ProducerEpoch(number),
+            ..keyed(1)
+        };
+        let mut dedup = Dedup::default();
+        assert!(dedup.store_if_new(batch(1, 7), 1_024, Offset(0), Offset(0)));
+        for other in [batch(1, 6), batch(1, 8)] {
+            assert!(!dedup.store_if_new(other, 1, Offset(1_024), Offset(1_024)));
+            assert_eq!(dedup.check(other), Verdict::TooLow);
+        }
+        assert_eq!([batch(1, 7), batch(2, 0)].map(|it| dedup.check(it)), [duplicate(0), Verdict::New]);
+    }
+
+    #[test]
     fn full_window_forgets_its_oldest_key_and_no_producer() {
         let mut dedup = Dedup::default();
         let numbered = Numbered { sequence: Sequence(5), ..keyed(u64::MAX) };

@@ -29,8 +29,10 @@ impl Level {
     pub const SHARING: Self = Self(8);
     /// 0.7.0: the cluster's state records its losses.
     pub const LOSSES: Self = Self(9);
+    /// 0.7.0: in `PubSub`, each subject of signed tokens has its own retry keys, and resume tokens can have suffixes.
+    pub const PUBSUB: Self = Self(10);
     /// The level of this program.
-    pub const CURRENT: Self = Self::LOSSES;
+    pub const CURRENT: Self = Self::PUBSUB;
 }
 
 impl fmt::Display for Level {

@@ -10,8 +10,9 @@ at the leader of the first key. Each push is confirmed at once, unless with --si
 | alone     | one publisher, which sends again when the subscriber has its message                   |
 | burst     | 48 such publishers, each with its own connection and key                               |
 | forwarded | like `alone`, but the client reaches only a follower, which has the row `forwarder`    |
+| stock     | like `alone`, with the stock gRPC client of Go, retry keys and 1,000 keys (stock.py)   |
 
-All processes run under callgrind. It counts the instructions outside the kernel, the runs of the node workers' tasks, the calls of the
+All processes but a stock client run under callgrind. It counts the instructions outside the kernel, the runs of the node workers' tasks, the calls of the
 allocator, the readings of clocks, and the system calls. In a node, it counts only the node threads. `ss` counts the TCP segments that
 each side sends, with bare acknowledgements.
 
@@ -39,6 +40,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from subprocess import DEVNULL
 
+from checks.bench import stock
 from checks.bench.brokers import SHAPE, Broker
 from checks.bench.single import AT_LEADER, CONFIRM, clients
 from checks.script import need_binary, need_tool, plain_parser
@@ -46,7 +48,7 @@ from checks.script import need_binary, need_tool, plain_parser
 CALLGRIND = ("valgrind", "--tool=callgrind", "--quiet", "--collect-systime=yes", "--compress-strings=no", "--fair-sched=yes",
              "--instr-atstart=no", "--separate-threads=yes")
 SLOW_CLOCK = "slowclock.so"
-WORKS = {"alone": 1, "burst": 48, "forwarded": 1}
+WORKS = {"alone": 1, "burst": 48, "forwarded": 1, "stock": 1}
 KEY = "b"  # of a single publisher
 COLUMNS = ("instructions", "tasks", "allocations", "clock readings", "system calls", "segments")
 # The first four columns, for x86-64. Other processors omit the instructions.
@@ -165,9 +167,12 @@ def measure(shape: str, work: str, options: argparse.Namespace) -> dict[str, dic
         lasting = ["--seconds", "3600", "--stall", str(PATIENCE_SECONDS)]
         for node in broker.nodes:
             node.metrics()  # the first page spins until a library has measured the clock
+        command = [*callgrind(profiles["client"], clock), options.broky, "bench", *load, *lasting]
+        if work == "stock":
+            command = [stock.program(), "-servers", first.address, "-subscribers", "1", "-seconds", "3600"]
         # At the real speed, the first messages would seem a heavy load.
         slow_down(clock)
-        client = broker.spawn([*callgrind(profiles["client"], clock), options.broky, "bench", *load, *lasting], stdout=DEVNULL)
+        client = broker.spawn(command, stdout=DEVNULL)
 
         def pushed() -> list[float]:
             assert client.poll() is None, f"the client has ended with {client.returncode}"
@@ -175,13 +180,14 @@ def measure(shape: str, work: str, options: argparse.Namespace) -> dict[str, dic
 
         broker.wait_for("the load runs", lambda: sum(pushed()) > 0, PATIENCE_SECONDS)
         probes = [Probe(node.process.pid, profiles[node.name], is_node=True) for node in (first, *others)]
-        client_probe = Probe(client.pid, profiles["client"], is_node=False)
-        for probe in (*probes, client_probe):
+        client_probes = [] if work == "stock" else [Probe(client.pid, profiles["client"], is_node=False)]
+        for probe in (*probes, *client_probes):
             probe.tell("instrumentation", "on")
         warm = sum(pushed()) + WARMUP_MESSAGES
         broker.wait_for("the load is warm", lambda: sum(pushed()) >= warm, PATIENCE_SECONDS)
         # The page of metrics costs a node much work, so it is read only while callgrind does not count, and the client stands still.
-        client_probe.begin()
+        for probe in client_probes:
+            probe.begin()
         client.send_signal(signal.SIGSTOP)
         before = pushed()
         for probe in probes:
@@ -192,13 +198,13 @@ def measure(shape: str, work: str, options: argparse.Namespace) -> dict[str, dic
         of_nodes = [probe.end() for probe in probes]
         stored = [now - then for now, then in zip(pushed(), before, strict=True)]
         client.send_signal(signal.SIGCONT)
-        of_client = client_probe.end()
+        of_client = [probe.end() for probe in client_probes]
         total = sum(stored)
         assert total, "no message was pushed in the measured time"
         assert all(counts["tasks"] for counts in of_nodes), "a profile names no task: count with a program that has its symbols"
         if options.profiles:
             options.profiles.mkdir(parents=True, exist_ok=True)
-            for probe in (*probes, client_probe):
+            for probe in (*probes, *client_probes):
                 for path in probe.files():
                     shutil.copy(path, options.profiles)
     sides = {"nodes": shares(of_nodes, total)}
@@ -209,7 +215,7 @@ def measure(shape: str, work: str, options: argparse.Namespace) -> dict[str, dic
             sides["forwarder"] = shares([followers.pop(0)], total)
         if followers:
             sides["follower"] = shares(followers, total * len(followers))
-    return {**sides, "client": shares([of_client], total)}
+    return {**sides, "client": shares(of_client, total)} if of_client else sides
 
 
 def shares(processes: list[Counter[str]], divisor: float) -> dict[str, float]:

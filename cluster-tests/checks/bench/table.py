@@ -4,7 +4,8 @@
 
 - Each broker has its default threads for its cores. A lone server has one half of the cores, and its clients the other.
 - broky's memory is full, under 1,000 keys. Messages have 128 B, unless stated.
-- The clients of all brokers are those of `broky bench`. single.py describes them.
+- The clients of all brokers are those of `broky bench`. single.py describes them. Only the rows `stock-*` use
+  the stock Go clients of gRPC and NATS, with a key for retries in each call.
 - The brokers take nine turns of a second. The table has the medians. The *floor* is a copier, which only forwards bytes.
 - The neighbours and the sick node come from scenes.py, the failover from failover.py, and the nine nodes from subscribers.py.
 
@@ -26,7 +27,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from checks.bench import failover, scenes, single
+from checks.bench import failover, scenes, single, stock
 from checks.bench.brokers import Broker, need_valkey
 from checks.bench.neighbours import fill
 from checks.bench.plot import Drawing
@@ -74,7 +75,7 @@ class Line:
 
 @dataclass(frozen=True)
 class Load:
-    """A row that `broky bench` measures."""
+    """A row that a load generator measures."""
 
     label: str
     flags: str
@@ -82,6 +83,7 @@ class Load:
     nodes: int
     sides: dict[str, str]  # further flags, by the keys of NAMES
     tries: dict[str, tuple[str, ...]] = field(default_factory=dict)  # a side gets the best of these flags
+    is_stock: bool = False  # the flags are those of stock.go
 
 
 def windows(size: int) -> tuple[str, ...]:
@@ -94,11 +96,19 @@ def batches(size: int, label: str, nodes: int) -> Load:
                 {"broky": "", peer: ""}, {"jetstream": windows(size)})
 
 
+def stock_load(label: str, flags: str, metric: str, nodes: int) -> Load:
+    return Load(f"stock clients, {label}", flags, metric, nodes, {"broky": "", "nats" if nodes == 1 else "jetstream": ""}, is_stock=True)
+
+
 LOADS = {
     "one-copy": Load("one copy, 10,000 confirmed a second: p50 / p99", f"{single.STEADY} 10000", "p50", 1,
                      {"broky": single.CONFIRM, "valkey": "", "nats": single.CONFIRM, "copier": ""}),
     "three-copies": Load("three copies, 2,000 a second, three subscribers: p50 / p99", f"{single.STEADY} 2000 --subscribers 3", "p50", 3,
                          {"broky": single.CONFIRM, "jetstream": "", "copier": ""}),
+    "stock-one": stock_load("three copies, one caller: p50 / p99", "", "p50", 3),
+    "stock-callers": stock_load("three copies, 32 callers", "-callers 32", "rate", 3),
+    "stock-batches": stock_load("three copies, four callers with batches of 500", "-callers 4 -batch 500", "rate", 3),
+    "stock-subscribers": stock_load("one copy, 50 subscribers, one message at a time", "-subscribers 50", "rate", 1),
     "requests": Load("16 requesters", single.clients(16, "request"), "rate", 1, {"broky": "", "nats": ""}),
     "batches-128": batches(128, "128 B", 1),
     "batches-16k": batches(16 << 10, "16 KiB", 1),
@@ -171,6 +181,8 @@ def measure_load(load: Load, options: Namespace) -> Iterator[Line]:
         brokers = {name: start_broker(name, load.nodes, options, stack) for name in load.sides}
 
         def turn(name: str, more: str) -> Figures:
+            if load.is_stock:
+                return stock.measure(brokers[name], load.flags)
             side = single.Side(name, brokers[name].kind, f"{load.sides[name]} {more}")
             figures: Figures = single.measure(brokers[name], single.Work("", "", load.flags, load.metric), side, tools)["figures"]
             return figures

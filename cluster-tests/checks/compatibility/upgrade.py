@@ -17,7 +17,7 @@ The rest depends on the release:
                   packages for TypeScript and Go run through the upgrade. They need go, node and npm.
     only 0.5.0    While an old node lives, a time limit and `fair` are refused. Afterwards they work.
     from 0.6.0    A time limit and `fair` must survive. The files of a planned stop must load whole, and a set `--memory` must
-                  hold as much history.
+                  hold as much history. The retry keys and resume tokens of `PubSub` must work at nodes of both versions.
 
 Release 0.2.0 has no backlogs, and saves no groups. Its nodes can skip messages when their copies fall out of sync, which a busy
 machine causes. So a subscriber at such a node may miss a few messages, and a group may miss the same ones. New
@@ -41,6 +41,7 @@ from typing import Any, Protocol, TypeVar
 
 from checks.clients.language_load import Background
 from checks.compatibility.upgrade_bodies import Bodies
+from checks.compatibility.upgrade_grpc import check_retry_keys
 from checks.compatibility.upgrade_history import check_history, check_saved_files
 from checks.compatibility.upgrade_jobs import EnqueuedJobs
 from checks.compatibility.upgrade_limits import TimeLimits
@@ -54,7 +55,7 @@ from checks.traffic import KEYS, Client, Counts, Group, Producer, Reader, start_
 T = TypeVar("T")
 WITHOUT_MQTT = ("0.2.0", "0.3.0")
 BEFORE_0_5 = (*WITHOUT_MQTT, "0.4.0")
-TODAYS_LEVEL = 9  # see ring/src/level.rs
+TODAYS_LEVEL = 10  # see ring/src/level.rs
 OLD_WORKERS = 4
 NEW_WORKERS = (1, 4, 16, 2, 7)  # by node
 MEMORY = "256MiB"  # enough for 16 workers, and no message is evicted
@@ -93,6 +94,7 @@ def main() -> None:
         passed &= side_by_side({f"accident, {old} old": partial(check_accident, options, old) for old in (0, 1)})
     if options.release not in (*BEFORE_0_5, "0.5.0"):
         passed &= side_by_side({"saved": partial(check_saved_files, options.old, options.binary),
+                                "retry keys": partial(check_retry_keys, options.old, options.binary),
                                 "history": partial(check_history, options.old, options.binary)})
     sys.exit(0 if passed else 1)
 

@@ -2,15 +2,15 @@
 
     scripts/check feeds [--binary target/release/broky] [--rust target/debug/examples/feed]
 
-The Python program and the lines for grpcurl come from the page, as they are written. Needs grpcurl, Go, the Python package grpcio-tools,
-and Debian's gRPC for Go.
+The programs in Python and Java and the lines for grpcurl come from the page, as they are written. Needs grpcurl, Go, the Python package
+grpcio-tools, and Debian's gRPC for Go and Java.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
@@ -20,13 +20,14 @@ import time
 from collections import Counter
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from checks.interop.channels import check_expired_deadlines, check_full_connection, check_spread, check_stalling_node
+from checks.interop.programs import PAGE, Commands, import_stubs, prepare_all, verbs_of
 from checks.nodes import Cluster, stop_at_once
 from checks.script import ROOT, code_blocks, need_binary, need_package, need_tool, new_parser, side_by_side
 from checks.traffic import expect_once_and_in_order
 
-PAGE = "docs/grpc.md"
 # A pusher gets so many lines ahead of its reader. So a fault meets pushes in flight.
 AHEAD = 20
 PUSH_SECONDS = 0.005
@@ -39,40 +40,23 @@ def main() -> None:
     need_package("grpcio-tools", "grpc_tools")
     with tempfile.TemporaryDirectory() as root:
         folder = Path(root) / "src/feed"
-        shutil.copytree(ROOT / "proto/broky/pubsub/v1", folder)
         programs = {
-            "python": prepare_python(folder),
-            "go": prepare_go(folder),
-            "rust": [need_binary(arguments.rust, "cargo build --workspace --examples")],
+            **prepare_all(folder),
+            "single": verbs_of(sys.executable, "feed.py"),
+            "rust": verbs_of(need_binary(arguments.rust, "cargo build --workspace --examples")),
         }
+        stubs = import_stubs(folder)
         side_by_side({
             "grpcurl": partial(check_grpcurl, arguments.binary),
             "failovers": partial(check_failovers, arguments.binary, folder, programs),
+            "value": partial(check_value, arguments.binary, folder),
+            "failed vbucket": partial(check_failed_vbucket, arguments.binary, *stubs),
             "kept keys": partial(check_kept_keys, arguments.binary),
             "full connection": partial(check_full_connection, arguments.binary),
             "expired deadlines": partial(check_expired_deadlines, arguments.binary),
             "spread": partial(check_spread, arguments.binary),
             "stalling node": partial(check_stalling_node, arguments.binary),
         })
-
-
-def prepare_python(folder: Path) -> list[str]:
-    subprocess.run(code_blocks(PAGE, "sh")[1], shell=True, cwd=folder, check=True)
-    (folder / "feed.py").write_text(code_blocks(PAGE, "python")[0])
-    return [sys.executable, "feed.py"]
-
-
-def prepare_go(folder: Path, source: Path = ROOT) -> list[str]:
-    shutil.copy(source / "examples/grpc/feed.go", folder)
-    protoc = [sys.executable, "-m", "grpc_tools.protoc", "-I", "."]
-    subprocess.run([*protoc, "--go_out=.", "--go-grpc_out=.", "pubsub.proto"], cwd=folder, check=True)
-    variables = {**os.environ, "GO111MODULE": "off", "GOPATH": f"{folder.parents[1]}:/usr/share/gocode",
-                 "GOCACHE": str(ROOT / "target/go"), "CGO_ENABLED": "0"}
-    for verb in ("build", "vet"):
-        subprocess.run([need_tool("go"), verb, "feed.go"], cwd=folder, env=variables, check=True)
-    assert not subprocess.check_output(["gofmt", "-l", "feed.go"], cwd=folder), "feed.go is not formatted"
-    # Debian's version of gRPC obeys a retry policy only with this variable.
-    return ["env", "GRPC_GO_RETRY=on", "./feed"]
 
 
 def check_grpcurl(binary: str) -> str:
@@ -83,12 +67,51 @@ def check_grpcurl(binary: str) -> str:
         output = cluster.folder / "grpcurl.out"
         with output.open("w") as file:
             cluster.spawn(subscribe, stdout=file)
-        cluster.wait_for("the message", lambda: output.read_text().strip() == code_blocks(PAGE, "text")[0].strip())
+
+        def words(text: str) -> list[str]:
+            return re.sub(r"\d+", "N", text).split()
+
+        cluster.wait_for("the message", lambda: words(output.read_text()) == words(code_blocks(PAGE, "text")[0]))
         # So many small frames would get a padding.
         for _ in range(99):
             cluster.push(b"one chair", "orders.eu")
-        cluster.wait_for("only messages", lambda: output.read_text().split() == code_blocks(PAGE, "text")[0].split() * 100)
+        cluster.wait_for("only messages", lambda: words(output.read_text()) == words(code_blocks(PAGE, "text")[0]) * 100)
     return "one line pushes, and one prints only messages"
+
+
+def check_value(binary: str, folder: Path) -> str:
+    with Cluster(binary, size=1) as cluster:
+        variables = {**os.environ, "BROKY_SERVER": cluster.clients[0]}
+        assert subprocess.check_output([sys.executable, "value.py"], cwd=folder, env=variables, timeout=60) == b"49\n"
+    return "the program reads its value"
+
+
+def check_failed_vbucket(binary: str, pb: Any, stubs: Any) -> str:
+    import grpc
+
+    with Cluster(binary, "--workers", "4", "--replicas", "1", "--min-isr", "1", "--save-on-stop", has_data=True) as cluster:
+        messages = [pb.PushRequest(key=f"orders.{number % 30}", payload=b"%d" % number) for number in range(90)]
+        request = pb.PushBatchRequest(messages=messages, retry_key="run", number=1)
+        outcomes: list[str] = []
+
+        def push(at: int) -> bool:
+            with grpc.insecure_channel(cluster.clients[at]) as channel:
+                try:
+                    return not stubs.PubSubStub(channel).PushBatch(request, timeout=60).duplicate
+                except grpc.RpcError as error:
+                    assert error.code() == grpc.StatusCode.UNAVAILABLE, error.details()
+                    outcomes.append(dict(error.trailing_metadata()).get("broky-stored", ""))
+                    return False
+
+        leaders = [cluster.nodes[0].report(f"/explain?key={message.key}")["leader"] for message in messages]
+        cluster.nodes[2].stop()
+        assert not push(0)
+        assert [sign == "+" for sign in outcomes[0]] == [leader != "n3" for leader in leaders], outcomes
+        cluster.start()
+        cluster.wait_for("the retry at another node", lambda: push(1))
+        lines = cluster.output("sub", "orders.*", "--from", "earliest", "--until-end", "--quiet").split()
+        assert sorted(map(int, lines), key=lambda number: number % 30) == sorted(range(90), key=lambda number: number % 30), lines
+    return f"a batch names its {outcomes[0].count('+')} stored messages, and its retry adds only the others"
 
 
 def check_kept_keys(binary: str) -> str:
@@ -111,11 +134,11 @@ def check_kept_keys(binary: str) -> str:
 class Feed:
     """The pusher and the reader of one language. The reader also gets the lines of the other languages."""
 
-    def __init__(self, cluster: Cluster, folder: Path, name: str, command: list[str]) -> None:
+    def __init__(self, cluster: Cluster, folder: Path, name: str, commands: Commands) -> None:
         variables = {**os.environ, "BROKY_SERVER": ",".join(cluster.clients)}
         self.name = name
-        self.pusher = cluster.spawn([*command, "push"], cwd=folder, env=variables, stdin=subprocess.PIPE, bufsize=0)
-        self.reader = cluster.spawn([*command, "sub"], cwd=folder, env=variables, stdout=subprocess.PIPE)
+        self.pusher = cluster.spawn(commands["push"], cwd=folder, env=variables, stdin=subprocess.PIPE, bufsize=0)
+        self.reader = cluster.spawn(commands["sub"], cwd=folder, env=variables, stdout=subprocess.PIPE)
         self.lines: list[str] = []
         self.pushed = 0
         self.returned = 0
@@ -144,9 +167,9 @@ class Feed:
         return self.returned >= count
 
 
-def check_failovers(binary: str, folder: Path, programs: dict[str, list[str]]) -> str:
+def check_failovers(binary: str, folder: Path, programs: dict[str, Commands]) -> str:
     with Cluster(binary, "--workers", "4", size=5) as cluster:
-        feeds = [Feed(cluster, folder, name, command) for name, command in programs.items()]
+        feeds = [Feed(cluster, folder, name, commands) for name, commands in programs.items()]
 
         def await_progress() -> float:
             goals = {feed: feed.pushed + 5 * AHEAD for feed in feeds}

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from checks.clients.languages import DRIVERS
-from checks.interop.feeds import prepare_python
+from checks.interop.programs import prepare_python
 from checks.nodes import Processes
 from checks.script import ROOT, choose, need_package, new_parser, side_by_side
 

@@ -5,7 +5,7 @@
 Each node has a pusher, a subscriber and a worker of each kind. Each pusher gets a line four times a second, and each reader gets a
 message as often. A wait is the time between two of a client's results. A fault lasts longer than each limit.
 
-It needs root, Go, Node, nginx, HAProxy, and the Python packages grpcio-tools and paho-mqtt.
+It needs root, Go, Java, Node, nginx, HAProxy, and the Python packages grpcio-tools and paho-mqtt.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from __future__ import annotations
 import argparse
 import itertools
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -30,7 +29,7 @@ from pathlib import Path
 
 from checks.clients.languages import DRIVERS, install_go, install_typescript
 from checks.interop.channels import KEY, NARROW, PUSH, SUBSCRIBE
-from checks.interop.feeds import prepare_go, prepare_python
+from checks.interop.programs import prepare_go, prepare_java, prepare_python, released_feed
 from checks.network.lab import Lab
 from checks.network.proxies import start_haproxy, start_nginx
 from checks.nodes import post, wait_for
@@ -101,8 +100,14 @@ def install(folder: Path, options: argparse.Namespace) -> list[Kind]:
     broky = str(Path(options.old or options.binary).resolve())
     node, script = install_typescript(folder.parent / "typescript", source, DRIVERS / "lines.mjs")
     python = [sys.executable, str(DRIVERS / "lines.py")]
-    stock = prepare_python(folder)
-    (folder / "feed.py").write_text(re.findall(r"```python\n(.*?)```", (source / "docs/grpc.md").read_text(), re.DOTALL)[0])
+    stock = {"grpc-python": prepare_python(folder), "grpc-go": prepare_go(folder, source)}
+    single = {"push": [sys.executable, "feed.py", "push"]}
+    if options.release:
+        (folder / "feed.py").write_text(released_feed(source))
+        stock["grpc-python"].update(single)
+        stock = {name: {verb: verbs[verb] for verb in ("push", "sub")} for name, verbs in stock.items()}
+    else:
+        stock |= {"grpc-single": single, "grpc-java": prepare_java(folder)}
 
     def commands(program: list[str], verbs: str = "push sub work") -> dict[str, list[str]]:
         return {verb: [*program, verb, "NAME"] for verb in verbs.split()}
@@ -114,8 +119,7 @@ def install(folder: Path, options: argparse.Namespace) -> list[Kind]:
         Kind("python", "grpc", commands([*python, "python"]), is_library=True),
         Kind("typescript", "http", commands([node, script]), is_library=True),
         Kind("go", "http", commands(install_go(folder.parent / "go", source, DRIVERS / "lines.go")), is_library=True),
-        Kind("grpc-python", "grpc", commands(stock, "push sub")),
-        Kind("grpc-go", "grpc", commands(prepare_go(folder, source), "push sub")),
+        *(Kind(name, "grpc", verbs) for name, verbs in stock.items()),
         Kind("events", "http", {"sub": [node, "--experimental-eventsource", script, "events"]}, may_repeat=True),
         Kind("mqtt", "mqtt", commands([*python, "mqtt"], "push sub"), may_repeat=True),
     ]
@@ -291,7 +295,7 @@ def check_survivor(binary: str, kinds: list[Kind]) -> str:
             status, answer = post(survivor.address, "/v1/push/orders.eu", b"late")
         assert (status, answer.get("cause"), answer["retry"]) == (503, "CUT_OFF", True), answer
         for kind in kinds:
-            if kind.name != "mqtt":
+            if kind.name != "mqtt" and "sub" in kind.commands:
                 clients.add(kind, "sub", survivor.address)
         clients.wait_for_all("all clients read the history", lambda trace: trace.has_all(1, count))
         before = lab.carried([2], [1])

@@ -21,6 +21,8 @@ mod links;
 mod locks;
 mod order;
 mod pubsub;
+mod pubsub_batches;
+mod pubsub_jobs;
 mod queues;
 mod restart;
 mod resume;

@@ -1,14 +1,15 @@
 //! The small service `PubSub`, with its generated client. `scripts/check feeds` adds failovers.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use broky_cluster_tests::http::call;
+use broky_cluster_tests::http::{EventStream, call, get};
 use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::wait::in_time;
 use broky_node::Access;
 use broky_proto::pubsub_v1::pub_sub_client::PubSubClient;
 use broky_proto::pubsub_v1::subscribe_request::Start;
-use broky_proto::pubsub_v1::{Batch, PushRequest, SubscribeRequest};
+use broky_proto::pubsub_v1::{Batch, GetRequest, PushRequest, SubscribeRequest, TakeRequest};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tonic::transport::Channel;
@@ -16,19 +17,28 @@ use tonic::{Code, IntoRequest, Request, Status, Streaming};
 
 use crate::access::write_access;
 
-struct Client(PubSubClient<Channel>);
+/// For the subjects billing and shipping, until 2096. Their secret is 32 times `s`.
+const SIGNED_TOKENS: [&str; 2] = [
+    "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJiaWxsaW5nIiwiZXhwIjo0MDAwMDAwMDAwfQ.JF9BJoW2B7Ke3ZtCTJ-tWmVPVwXJfo-fnn8aqb9vAz0",
+    "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJzaGlwcGluZyIsImV4cCI6NDAwMDAwMDAwMH0.KSx7nGT0BKj0OzSycL4iMVzVb_XU6rFlyWpADl--0S0",
+];
+
+pub(crate) struct Client(pub(crate) PubSubClient<Channel>);
 
 impl Client {
-    async fn of(node: &TestNode) -> Self {
+    pub(crate) async fn of(node: &TestNode) -> Self {
         Self(PubSubClient::connect(format!("http://{}", node.address())).await.unwrap())
     }
 
     /// Returns whether the message was a duplicate.
-    async fn push(&self, request: impl IntoRequest<PushRequest>) -> Result<bool, Status> {
+    pub(crate) async fn push(&self, request: impl IntoRequest<PushRequest>) -> Result<bool, Status> {
         Ok(in_time("an answer", self.0.clone().push(request)).await?.into_inner().duplicate)
     }
 
-    async fn subscribe(&self, request: impl IntoRequest<SubscribeRequest>) -> Result<Streaming<Batch>, Status> {
+    pub(crate) async fn subscribe(
+        &self,
+        request: impl IntoRequest<SubscribeRequest>,
+    ) -> Result<Streaming<Batch>, Status> {
         Ok(in_time("an answer", self.0.clone().subscribe(request)).await?.into_inner())
     }
 
@@ -37,15 +47,15 @@ impl Client {
     }
 }
 
-fn order(retry_key: &str, payload: impl Into<Bytes>) -> PushRequest {
+pub(crate) fn order(retry_key: &str, payload: impl Into<Bytes>) -> PushRequest {
     PushRequest { key: "orders".into(), payload: payload.into(), retry_key: retry_key.into(), ..Default::default() }
 }
 
-fn after(token: &str) -> SubscribeRequest {
+pub(crate) fn after(token: &str) -> SubscribeRequest {
     SubscribeRequest { patterns: vec!["orders".into()], resume_token: token.into(), ..Default::default() }
 }
 
-fn with_metadata<T>(message: T, name: &'static str, value: &str) -> Request<T> {
+pub(crate) fn with_metadata<T>(message: T, name: &'static str, value: &str) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert(name, value.parse().unwrap());
     request
@@ -55,7 +65,7 @@ async fn next(batches: &mut Streaming<Batch>) -> Batch {
     in_time("a batch", batches.message()).await.unwrap().unwrap()
 }
 
-async fn next_with_messages(batches: &mut Streaming<Batch>) -> Batch {
+pub(crate) async fn next_with_messages(batches: &mut Streaming<Batch>) -> Batch {
     loop {
         let batch = next(batches).await;
         if !batch.messages.is_empty() {
@@ -65,7 +75,7 @@ async fn next_with_messages(batches: &mut Streaming<Batch>) -> Batch {
 }
 
 #[track_caller]
-fn assert_fails<T>(result: Result<T, Status>, code: Code, words: &str) {
+pub(crate) fn assert_fails<T>(result: Result<T, Status>, code: Code, words: &str) {
     let Err(status) = result else { panic!("the call has succeeded") };
     assert!(status.code() == code && status.message().contains(words), "{status:?}");
 }
@@ -143,13 +153,84 @@ async fn value_has_the_trace_of_its_first_attempt() {
 }
 
 #[tokio::test]
+async fn token_from_a_file_continues_a_changed_subscription() {
+    let node = TestNode::start(4);
+    let client = Client::of(&node).await;
+    client.push(order("", "before")).await.unwrap();
+    let token = client.live_token().await;
+    client.push(order("", "after")).await.unwrap();
+    let texts = |texts: &[&str]| texts.iter().map(|&text| text.to_owned()).collect();
+    let requests = [
+        after(&format!("\u{feff} {token}\r\n")),
+        SubscribeRequest { patterns: texts(&["orders", "refunds.*"]), ..after(&token) },
+        SubscribeRequest { patterns: texts(&["ord*"]), key_partitions: texts(&["orders"]), ..after(&token) },
+    ];
+    for request in requests {
+        let batch = next_with_messages(&mut client.subscribe(request).await.unwrap()).await;
+        assert_eq!(Vec::from_iter(batch.messages.iter().map(|it| &it.payload[..])), [b"after"]);
+    }
+    let target = format!("/v1/subscribe?pattern=orders&after={token}%0D%0A");
+    assert!(EventStream::open(node.address(), &target, "").await.is_ok());
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn value_has_the_id_and_the_time_of_its_message() {
+    let node = TestNode::start(4);
+    let client = Client::of(&node).await;
+    let get = async |partition: &str| {
+        let request = GetRequest { key: "orders".into(), key_partition: partition.into() };
+        in_time("a value", client.0.clone().get(request)).await.map(tonic::Response::into_inner)
+    };
+    assert_fails(get("").await, Code::NotFound, "NO_VALUE");
+    let mut batches = client.subscribe(after("")).await.unwrap();
+    client.push(PushRequest { retain: true, ..order("", "chair") }).await.unwrap();
+    let value = get("").await.unwrap();
+    assert_eq!(next_with_messages(&mut batches).await.messages, std::slice::from_ref(&value));
+    let listed = &call(node.address(), "GET /v1/values?pattern=orders", "", "").await.json()[0];
+    assert_eq!(value.id, format!("{}:{}", listed["vbucket"], listed["offset"].as_str().unwrap()));
+    assert_eq!(value.time_ms, listed["time_ms"]);
+    assert_fails(get("eu").await, Code::NotFound, "NO_VALUE");
+    client.push(PushRequest { retain: true, ..order("", "") }).await.unwrap();
+    assert_fails(get("").await, Code::NotFound, "NO_VALUE");
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn subjects_of_signed_tokens_have_their_own_retry_keys_and_names() {
+    let folder = std::env::temp_dir().join(format!("broky-subjects-{}", std::process::id()));
+    std::fs::create_dir_all(&folder).unwrap();
+    std::fs::write(folder.join("secret"), "s".repeat(32)).unwrap();
+    std::fs::write(folder.join("access.toml"), "[signed.services]\nsecret_file = 'secret'\npush = ['orders']").unwrap();
+    let access = Arc::new(Access::new(folder.join("access.toml")).unwrap());
+    let node = TestNode::start_with(1, |config| config.access = access);
+    let mut clients = Vec::new();
+    for token in SIGNED_TOKENS {
+        let client = Client::of(&node).await;
+        let push = || client.push(with_metadata(order("17", "chair"), "authorization", &format!("Bearer {token}")));
+        assert_eq!([push().await.unwrap(), push().await.unwrap()], [false, true]);
+        clients.push(client);
+    }
+    let users = async |query: &str| {
+        let report = get(node.admin(), &format!("/connections{query}")).await.json();
+        BTreeSet::from_iter(report["connections"].as_array().unwrap().iter().map(|it| it["user"].to_string()))
+    };
+    assert_eq!(users("?user=billing").await, [r#""billing of signed.services""#.to_owned()].into());
+    assert_eq!(users("?user=a%20user%20of%20signed.services").await.len(), 2);
+    node.stop().await;
+    std::fs::remove_dir_all(folder).unwrap();
+}
+
+#[tokio::test]
 async fn wrong_token_or_request_is_named() {
     let [node, other] = [1, 1].map(TestNode::start);
     let client = Client::of(&node).await;
     let token = client.live_token().await;
+    let narrow = SubscribeRequest { key_partitions: vec!["eu".into()], ..after("") };
+    let narrow_token = next(&mut client.subscribe(narrow).await.unwrap()).await.resume_token;
     let invalid = [
         (after(&token[..token.len() - 4]), "cut or altered"),
-        (SubscribeRequest { patterns: vec!["*".into()], ..after(&token) }, "other patterns"),
+        (after(&narrow_token), "lacked some of these key_partitions"),
         (SubscribeRequest { start: 9, ..after("") }, "start must be"),
         (SubscribeRequest::default(), "BAD_PATTERN"),
     ];
@@ -234,6 +315,11 @@ async fn users_have_their_permissions_and_their_own_retry_keys() {
     assert_fails(push("Bearer d").await, Code::Unauthenticated, "token");
     assert_fails(subscribe("Bearer a").await, Code::PermissionDenied, "DENIED");
     assert_fails(client.subscribe(after("")).await, Code::Unauthenticated, "token");
+    let value = with_metadata(GetRequest { key: "orders".into(), ..Default::default() }, "authorization", "Bearer a");
+    assert_fails(client.0.clone().get(value).await, Code::PermissionDenied, "DENIED");
+    let take = TakeRequest { group: "mail".into(), patterns: vec!["orders".into()], ..Default::default() };
+    let take = with_metadata(take, "authorization", "Bearer c");
+    assert_fails(client.0.clone().take(take).await, Code::PermissionDenied, "DENIED");
     subscribe("Bearer c").await.unwrap();
     node.stop().await;
 }

@@ -19,6 +19,8 @@ use super::topics::{CLIENT, Rule, USER};
 pub struct User {
     /// The name for logs and errors.
     pub name: String,
+    /// The subject of a signed token, with its table.
+    pub(super) subject_name: Option<String>,
     /// Identifies the user to the leaders that apply its limit for retained values. Zero without an access file.
     pub id: UserId,
     /// Tells the users of one table apart. Each has its own MQTT sessions.
@@ -62,6 +64,24 @@ impl User {
     /// Whether the user has a signed token that has expired.
     pub(crate) fn has_expired(&self) -> bool {
         self.grant.is_some_and(|grant| grant.expires <= Instant::now())
+    }
+
+    /// The name for the reports of operators. Unlike `name`, it tells the subjects of signed tokens apart.
+    pub(crate) fn full_name(&self) -> &str {
+        self.subject_name.as_ref().unwrap_or(&self.name)
+    }
+
+    /// Whether an operator means this user: by the name, the full name, or the subject of a signed token.
+    pub(crate) fn is_called(&self, name: &str) -> bool {
+        let is_subject = |full: &String| full.rsplit_once(" of signed.").is_some_and(|(subject, _)| subject == name);
+        name == self.name || name == self.full_name() || self.subject_name.as_ref().is_some_and(is_subject)
+    }
+
+    /// A hash of the subject of a signed token. Zero for each other user.
+    pub(crate) fn subject_hash(&self) -> u32 {
+        let Some(subject) = self.subject.filter(|_| self.grant.is_some()) else { return 0 };
+        let [a, b, c, d, ..] = subject.0.to_le_bytes();
+        u32::from_le_bytes([a, b, c, d]).max(1)
     }
 
     pub(super) fn all_powerful(name: &str) -> Self {

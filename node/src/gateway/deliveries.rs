@@ -17,10 +17,10 @@ use prost::Message as _;
 use crate::worker::{Session, StreamTicket, SubscribeCall};
 
 /// The next part of a delivery. The parts come in this order.
-pub(super) enum Item {
+pub(super) enum Item<M = v1::Message> {
     Gaps(Vec<v1::Gap>),
     /// A message of the log, or a retained value.
-    Message(Part, v1::Message),
+    Message(Part, M),
     /// The other fields of the delivery. Every delivery ends with this item.
     Rest(v1::Delivery),
 }
@@ -61,6 +61,15 @@ impl Deliveries {
 
     /// The next item, or the error that ends the subscription.
     pub(super) fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Result<Item, Refusal>> {
+        Poll::Ready(Ok(match ready!(self.poll_encoded(cx))? {
+            Item::Gaps(gaps) => Item::Gaps(gaps),
+            Item::Message(part, encoded) => Item::Message(part, v1::Message::decode(encoded).map_err(undecodable)?),
+            Item::Rest(rest) => Item::Rest(rest),
+        }))
+    }
+
+    /// Like [`Deliveries::poll_item`], but a message stays encoded.
+    pub(super) fn poll_encoded(&mut self, cx: &mut Context<'_>) -> Poll<Result<Item<Bytes>, Refusal>> {
         let mut current = match self.current.take() {
             Some(current) => current,
             None => ready!(self.poll_delivery(cx))?,
@@ -68,8 +77,7 @@ impl Deliveries {
         let item = if !current.rest.gaps.is_empty() {
             Item::Gaps(std::mem::take(&mut current.rest.gaps))
         } else if let Some((part, span)) = current.messages.next() {
-            let encoded = current.encoded.slice_ref(span.of(&current.encoded));
-            Item::Message(part, v1::Message::decode(encoded).map_err(undecodable)?)
+            Item::Message(part, current.encoded.slice_ref(span.of(&current.encoded)))
         } else {
             return Poll::Ready(Ok(Item::Rest(current.rest)));
         };

@@ -7,6 +7,7 @@
 //! **Invariant:** a gateway translates bytes, and holds no rule. Permissions, rate limits and bounds are behind
 //! [`Session`](crate::worker::Session).
 
+mod batch;
 mod deliveries;
 mod grpc;
 mod http;
@@ -14,7 +15,9 @@ mod mqtt;
 mod position;
 mod retry_key;
 mod sniff;
+mod taker;
 mod trace;
+mod value;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -9,9 +9,14 @@
 //!
 //! Packing takes too long for a stream that needs an id after each message. So version 2 has the latest changes before the
 //! packed offsets: a byte with their number, and then a vbucket and an offset for each.
+//!
+//! A reader can also append [suffixes](suffix_of) to its id, so that the node sends only the changes. Nodes before 0.7.0 reject them.
+
+use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use broky_proto::id::{Token, VBucketCount};
 use broky_proto::pack::{pack, unpack};
 use broky_proto::v1;
 use bytes::{Buf as _, Bytes};
@@ -22,6 +27,9 @@ const VERSION_WITH_CHANGES: u8 = 2;
 /// An id has at most this many changes that are not packed.
 const ID_CHANGES_MAX: u8 = 32;
 const CLUSTER_ID_BYTES: usize = 16;
+const CHANGE_BYTES: usize = 12;
+/// The suffixes of one id have at most this many changes.
+pub(super) const SUFFIX_CHANGES_MAX: usize = 128;
 /// After this many changes, a position packs them.
 const CHANGES_MAX: usize = 1024;
 
@@ -55,7 +63,27 @@ impl Position {
 
     /// Reads an event id for the subscription `open`, in a cluster with this many `vbuckets`.
     pub(super) fn resume(id: &[u8], open: &v1::Open, vbuckets: usize) -> Result<v1::Resume, IdError> {
-        let bytes = URL_SAFE_NO_PAD.decode(id).map_err(|_| IdError::Damaged)?;
+        let (filter, resume) = Self::read(id, vbuckets)?;
+        if filter == filter_of(open) { Ok(resume) } else { Err(IdError::OtherSubscription) }
+    }
+
+    /// Like [`Position::resume`], but `open` may have other patterns, and fewer key_partitions. An offset holds for each key.
+    pub(super) fn resume_changed(id: &[u8], open: &v1::Open, vbuckets: VBucketCount) -> Result<v1::Resume, IdError> {
+        let (filter, mut resume) = Self::read(id, vbuckets.len())?;
+        if filter == filter_of(open) {
+            return Ok(resume);
+        }
+        let vbucket_of = |partition: &Bytes| u32::from(vbuckets.vbucket_of(Token::of(partition, b"")).0);
+        let narrowed: BTreeSet<u32> = open.key_partitions.iter().map(vbucket_of).collect();
+        resume.cursors.retain(|cursor| narrowed.is_empty() || narrowed.contains(&cursor.vbucket));
+        let needed = if narrowed.is_empty() { vbuckets.len() } else { narrowed.len() };
+        if resume.cursors.len() >= needed { Ok(resume) } else { Err(IdError::OtherSubscription) }
+    }
+
+    /// The checksum of the subscription, and its position.
+    fn read(id: &[u8], vbuckets: usize) -> Result<(u32, v1::Resume), IdError> {
+        let mut parts = trimmed(id).split(|byte| *byte == b'.');
+        let bytes = URL_SAFE_NO_PAD.decode(parts.next().unwrap_or_default()).map_err(|_| IdError::Damaged)?;
         let checked = bytes.split_last_chunk().filter(|(it, crc)| crc32fast::hash(it) == u32::from_le_bytes(**crc));
         let (version, rest) = checked.and_then(|(content, _)| content.split_first()).ok_or(IdError::Damaged)?;
         if ![VERSION, VERSION_WITH_CHANGES].contains(version) {
@@ -63,14 +91,13 @@ impl Position {
         }
         let (cluster_id, rest) = rest.split_at_checked(CLUSTER_ID_BYTES).ok_or(IdError::Damaged)?;
         let (filter, packed) = rest.split_first_chunk().ok_or(IdError::Damaged)?;
-        if u32::from_le_bytes(*filter) != filter_of(open) {
-            return Err(IdError::OtherSubscription);
-        }
         let cursor = |(vbucket, offset)| v1::Cursor { vbucket, offset, ..v1::Cursor::default() };
         let offsets = if *version == VERSION { unpack(packed) } else { unpack_with_changes(packed) };
+        let offsets = offsets.and_then(|offsets| with_suffixes(offsets, parts));
         // Forty bytes can name 32,768 vbuckets. One that the cluster lacks is enough to get the subscription rejected.
         let cursors = offsets.ok_or(IdError::Damaged)?.into_iter().take(vbuckets + 1).map(cursor).collect();
-        Ok(v1::Resume { cluster_id: Bytes::copy_from_slice(cluster_id), cursors, ..v1::Resume::default() })
+        let resume = v1::Resume { cluster_id: Bytes::copy_from_slice(cluster_id), cursors, ..v1::Resume::default() };
+        Ok((u32::from_le_bytes(*filter), resume))
     }
 
     /// Moves a vbucket to `offset`, unless it is further already.
@@ -109,6 +136,11 @@ impl Position {
         self.encode(VERSION_WITH_CHANGES, cluster_id, &changes)
     }
 
+    /// About the length of [`Position::quick_id`].
+    pub(super) fn id_bytes(&self) -> usize {
+        (2 * CLUSTER_ID_BYTES + self.changes.len() * CHANGE_BYTES + self.packed.len()) * 4 / 3
+    }
+
     fn encode(&self, version: u8, cluster_id: &[u8], changes: &[u8]) -> String {
         let mut bytes = [&[version][..], cluster_id, &self.filter.to_le_bytes(), changes, &self.packed].concat();
         bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
@@ -126,6 +158,47 @@ impl Position {
         let before = std::mem::replace(&mut self.packed, pack(&offsets).into());
         before != self.packed
     }
+}
+
+/// The text that adds these changes to an id: a dot, and base64url of each vbucket and offset, and of 16 bits of their CRC-32.
+pub(super) fn suffix_of(changes: &[(u16, u64)]) -> String {
+    let mut bytes = Vec::with_capacity(changes.len() * CHANGE_BYTES + 2);
+    for (vbucket, offset) in changes {
+        bytes.extend_from_slice(&vbucket.to_le_bytes());
+        bytes.extend_from_slice(&offset.to_le_bytes());
+    }
+    let [low, high, ..] = crc32fast::hash(&bytes).to_le_bytes();
+    bytes.extend_from_slice(&[low, high]);
+    let mut suffix = String::with_capacity(2 * bytes.len());
+    suffix.push('.');
+    URL_SAFE_NO_PAD.encode_string(bytes, &mut suffix);
+    suffix
+}
+
+/// `None` when a suffix is damaged, or when they have more changes than a node sends.
+fn with_suffixes<'a>(
+    mut offsets: Vec<(u32, u64)>,
+    suffixes: impl Iterator<Item = &'a [u8]>,
+) -> Option<Vec<(u32, u64)>> {
+    let len_max = offsets.len() + SUFFIX_CHANGES_MAX;
+    for suffix in suffixes {
+        let bytes = URL_SAFE_NO_PAD.decode(suffix).ok()?;
+        let is_whole = |(changes, crc): &(&[u8], &[u8; 2])| crc32fast::hash(changes).to_le_bytes().starts_with(*crc);
+        let (mut changes, _) = bytes.split_last_chunk().filter(is_whole)?;
+        while !changes.is_empty() && offsets.len() < len_max {
+            offsets.push((changes.try_get_u16_le().ok()?.into(), changes.try_get_u64_le().ok()?));
+        }
+        if !changes.is_empty() {
+            return None;
+        }
+    }
+    keep_highest(&mut offsets);
+    Some(offsets)
+}
+
+/// An id without what a text file adds: a byte order mark, and white space.
+pub(super) fn trimmed(id: &[u8]) -> &[u8] {
+    id.strip_prefix("\u{feff}".as_bytes()).unwrap_or(id).trim_ascii()
 }
 
 /// Reads the offsets of an id of version 2.
@@ -150,7 +223,7 @@ fn keep_highest(offsets: &mut Vec<(u32, u64)>) {
 fn filter_of(open: &v1::Open) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     for list in [&open.patterns, &open.key_partitions] {
-        let sorted: std::collections::BTreeSet<_> = list.iter().collect();
+        let sorted: BTreeSet<_> = list.iter().collect();
         hasher.update(&(sorted.len() as u64).to_le_bytes());
         for item in sorted {
             hasher.update(&(item.len() as u64).to_le_bytes());
@@ -207,6 +280,18 @@ mod tests {
             offsets_of("AgcHBwcHBwcHBwcHBwcHBwcBdMISAQMAAAAUAAAAAAAAALOA_9UagBmA5gIeAQunEXM"),
             [(3, 20), (700, (2 << 40) + 5)]
         );
+    }
+
+    #[test]
+    fn suffixes_stay_valid_and_a_damaged_one_is_refused() {
+        let suffix = suffix_of(&[(3, 20), (700, 1)]);
+        assert_eq!(suffix, ".AwAUAAAAAAAAALwCAQAAAAAAAAD2Hg");
+        let id = id_of([(3, 17), (700, 5)]) + &suffix;
+        assert_eq!(offsets_of(&(id.clone() + &suffix_of(&[(700, 6)]))), [(3, 20), (700, 6)]);
+        let cut = (1..suffix.len()).map(|missing| id[..id.len() - missing].to_owned());
+        for wrong in cut.chain([id.clone() + &suffix.repeat(SUFFIX_CHANGES_MAX / 2)]) {
+            assert_eq!(Position::resume(wrong.as_bytes(), &open(&["a", "b"]), 1_024), Err(IdError::Damaged), "{wrong}");
+        }
     }
 
     #[test]

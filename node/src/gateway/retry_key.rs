@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use broky_net::tls::sha256;
 use broky_proto::v1::Message;
 
+/// The content of a small message.
+const USUAL_BYTES: usize = 512;
+
 /// The producer id of a request with an `Idempotency-Key`. It depends on the messages too. Otherwise two programs that
 /// both use the key "1" would lose each other's messages.
 ///
@@ -20,7 +23,7 @@ pub(super) struct Content(Vec<u8>);
 
 impl Content {
     pub(super) fn new(key: &[u8]) -> Self {
-        let mut content = Self(Vec::new());
+        let mut content = Self(Vec::with_capacity(USUAL_BYTES));
         content.add(key);
         content
     }
@@ -37,9 +40,14 @@ impl Content {
         Some(message.encode_terms()).filter(|terms| !terms.is_empty()).into_iter().for_each(|terms| self.add(&terms));
     }
 
-    pub(super) fn producer(self) -> u64 {
+    pub(super) fn producer(&self) -> u64 {
         let [a, b, c, d, e, f, g, h, ..] = sha256(&self.0);
         u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
+    }
+
+    /// Tells a retry from a mistake. It is much cheaper than the producer id.
+    pub(super) fn fingerprint(&self) -> u32 {
+        crc32fast::hash(&self.0)
     }
 
     fn add(&mut self, field: &[u8]) {

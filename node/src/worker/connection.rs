@@ -79,7 +79,7 @@ struct State {
 pub(super) struct Listed<'a> {
     id: ConnectionId,
     pub(super) address: Option<SocketAddr>,
-    pub(super) user: Option<&'a str>,
+    pub(super) user: Option<&'a User>,
     pub(super) label: &'a Label,
     pub(super) gauge: &'a Gauge,
 }
@@ -130,7 +130,7 @@ impl Clients {
                 visit(Listed {
                     id: ConnectionId(place),
                     address: state.client,
-                    user: state.logins.borrow().latest_name(),
+                    user: state.logins.borrow().latest(),
                     label: &state.label.borrow(),
                     gauge: &state.gauge,
                 });
@@ -186,6 +186,7 @@ impl Worker {
         let mut is_found = false;
         let close = |Listed { id, address, user, label, .. }: Listed<'_>| {
             if label.id == wanted {
+                let user = user.map(User::full_name);
                 tracing::info!(client = ?address, user, name = label.name(), "an operator closes a connection");
                 self.clients.cut(id);
                 is_found = true;

@@ -29,8 +29,8 @@ impl Logins {
         self.users.iter().find(|(known, user)| known == credential && !user.has_expired()).map(|(_, user)| user.clone())
     }
 
-    pub(super) fn latest_name(&self) -> Option<&str> {
-        self.users.last().map(|(_, user)| user.name.as_str())
+    pub(super) fn latest(&self) -> Option<&User> {
+        self.users.last().map(|(_, user)| &**user)
     }
 
     pub(super) fn add(&mut self, credential: Credential, user: Arc<User>) -> Result<(), Refusal> {

@@ -156,7 +156,7 @@ impl Worker {
     ) -> Result<PushTicket, Refusal> {
         let mut push = scan(&request, self.pushes.message_bytes_max)?;
         gauge.note_pushed(
-            &user.name,
+            user.full_name(),
             || request.len(),
             &push.entries,
             |entry| {
@@ -416,7 +416,7 @@ pub(super) enum Proof {
 
 impl Proof {
     fn demand(push: &mut Push) -> Self {
-        if push.producer.0 == 0 || push.producer_epoch.0 != 0 || push.sequence.is_retry_key() {
+        if push.producer.0 == 0 || !push.needs_proof() || push.sequence.is_retry_key() {
             return Self::Unneeded;
         }
         Self::ByPositions { are_wanted: std::mem::replace(&mut push.want_positions, true), producer: push.producer }

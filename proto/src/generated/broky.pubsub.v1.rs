@@ -23,9 +23,22 @@ pub struct PushRequest {
     #[prost(uint32, tag = "7")]
     pub ttl_ms: u32,
 }
+/// After a failure, the metadata `broky-stored` has a character for each message: + is stored, - is not, and ? may be.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PushBatchRequest {
+    /// 1 to 1,024, in their order, and without retry keys of their own
+    #[prost(message, repeated, tag = "1")]
+    pub messages: ::prost::alloc::vec::Vec<PushRequest>,
+    /// unique for this batch; with `number`, unique for this run of the caller
+    #[prost(string, tag = "2")]
+    pub retry_key: ::prost::alloc::string::String,
+    /// 1, 2, 3, ... for a caller that pushes one batch at a time; a retry keeps its number
+    #[prost(uint32, tag = "3")]
+    pub number: u32,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PushResponse {
-    /// an earlier attempt has stored the message
+    /// an earlier attempt has stored the message, or the whole batch
     #[prost(bool, tag = "1")]
     pub duplicate: bool,
 }
@@ -48,6 +61,9 @@ pub struct SubscribeRequest {
     /// in the reports for operators
     #[prost(string, tag = "6")]
     pub name: ::prost::alloc::string::String,
+    /// most batches then have a `token_suffix` instead of a `resume_token`
+    #[prost(bool, tag = "7")]
+    pub short_tokens: bool,
 }
 /// Nested message and enum types in `SubscribeRequest`.
 pub mod subscribe_request {
@@ -105,6 +121,9 @@ pub struct Batch {
     /// messages that are left out, because their time to live has passed
     #[prost(uint64, tag = "4")]
     pub expired: u64,
+    /// when `resume_token` is empty, append this to the token that you have
+    #[prost(string, tag = "5")]
+    pub token_suffix: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Message {
@@ -121,6 +140,12 @@ pub struct Message {
     >,
     #[prost(bool, tag = "6")]
     pub retain: bool,
+    /// unique in the cluster, and the same in each delivery
+    #[prost(string, tag = "7")]
+    pub id: ::prost::alloc::string::String,
+    /// when the cluster stored the message, in Unix milliseconds
+    #[prost(int64, tag = "8")]
+    pub time_ms: i64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Gap {
@@ -130,6 +155,133 @@ pub struct Gap {
     /// at most so many; 0 when the number is unknown
     #[prost(uint64, tag = "2")]
     pub messages: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetRequest {
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// as in the push
+    #[prost(string, tag = "2")]
+    pub key_partition: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TakeRequest {
+    /// each message goes to one of the group's workers
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// they and the options create a missing group; an existing one needs neither
+    #[prost(string, repeated, tag = "2")]
+    pub patterns: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// such as start, ack_deadline_ms and max_attempts
+    #[prost(map = "string, string", tag = "3")]
+    pub options: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// a random text for each process
+    #[prost(string, tag = "4")]
+    pub member: ::prost::alloc::string::String,
+    /// 1, and one more after each response; a repeated take then gets the same jobs
+    #[prost(uint64, tag = "5")]
+    pub sequence: u64,
+    /// the most jobs; default: 1
+    #[prost(uint32, tag = "6")]
+    pub max: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Jobs {
+    /// empty when none has come in time
+    #[prost(message, repeated, tag = "1")]
+    pub jobs: ::prost::alloc::vec::Vec<Job>,
+    /// messages that the group has lost
+    #[prost(message, repeated, tag = "2")]
+    pub gaps: ::prost::alloc::vec::Vec<Gap>,
+    /// settle or extend each job within this time
+    #[prost(uint32, tag = "3")]
+    pub ack_deadline_ms: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Job {
+    #[prost(message, optional, tag = "1")]
+    pub message: ::core::option::Option<Message>,
+    /// settles the job at any node
+    #[prost(string, tag = "2")]
+    pub receipt: ::prost::alloc::string::String,
+    /// 1 for the first delivery
+    #[prost(uint32, tag = "3")]
+    pub attempt: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SettleRequest {
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// as in the take
+    #[prost(string, tag = "2")]
+    pub member: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "3")]
+    pub receipts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(enumeration = "settle_request::Outcome", tag = "4")]
+    pub outcome: i32,
+    /// with NACK or POSTPONE: the wait before the next delivery
+    #[prost(uint32, tag = "5")]
+    pub delay_ms: u32,
+    /// with NACK or DEAD_LETTER: for operators
+    #[prost(string, tag = "6")]
+    pub error: ::prost::alloc::string::String,
+}
+/// Nested message and enum types in `SettleRequest`.
+pub mod settle_request {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Outcome {
+        Ack = 0,
+        Nack = 1,
+        Extend = 2,
+        Postpone = 3,
+        DeadLetter = 4,
+    }
+    impl Outcome {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Ack => "ACK",
+                Self::Nack => "NACK",
+                Self::Extend => "EXTEND",
+                Self::Postpone => "POSTPONE",
+                Self::DeadLetter => "DEAD_LETTER",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ACK" => Some(Self::Ack),
+                "NACK" => Some(Self::Nack),
+                "EXTEND" => Some(Self::Extend),
+                "POSTPONE" => Some(Self::Postpone),
+                "DEAD_LETTER" => Some(Self::DeadLetter),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SettleResponse {
+    /// receipts that were used before, or are late; the others are applied
+    #[prost(string, repeated, tag = "1")]
+    pub stale: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Generated client implementations.
 #[cfg(feature = "tonic")]
@@ -245,6 +397,27 @@ pub mod pub_sub_client {
                 .insert(GrpcMethod::new("broky.pubsub.v1.PubSub", "Push"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn push_batch(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PushBatchRequest>,
+        ) -> std::result::Result<tonic::Response<super::PushResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/broky.pubsub.v1.PubSub/PushBatch",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("broky.pubsub.v1.PubSub", "PushBatch"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn subscribe(
             &mut self,
             request: impl tonic::IntoRequest<super::SubscribeRequest>,
@@ -269,6 +442,69 @@ pub mod pub_sub_client {
                 .insert(GrpcMethod::new("broky.pubsub.v1.PubSub", "Subscribe"));
             self.inner.server_streaming(req, path, codec).await
         }
+        pub async fn get(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetRequest>,
+        ) -> std::result::Result<tonic::Response<super::Message>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/broky.pubsub.v1.PubSub/Get",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("broky.pubsub.v1.PubSub", "Get"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn take(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TakeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Jobs>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/broky.pubsub.v1.PubSub/Take",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("broky.pubsub.v1.PubSub", "Take"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn settle(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SettleRequest>,
+        ) -> std::result::Result<tonic::Response<super::SettleResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/broky.pubsub.v1.PubSub/Settle",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("broky.pubsub.v1.PubSub", "Settle"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -289,6 +525,10 @@ pub mod pub_sub_server {
             &self,
             request: tonic::Request<super::PushRequest>,
         ) -> std::result::Result<tonic::Response<super::PushResponse>, tonic::Status>;
+        async fn push_batch(
+            &self,
+            request: tonic::Request<super::PushBatchRequest>,
+        ) -> std::result::Result<tonic::Response<super::PushResponse>, tonic::Status>;
         /// Server streaming response type for the Subscribe method.
         type SubscribeStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::Batch, tonic::Status>,
@@ -299,6 +539,18 @@ pub mod pub_sub_server {
             &self,
             request: tonic::Request<super::SubscribeRequest>,
         ) -> std::result::Result<tonic::Response<Self::SubscribeStream>, tonic::Status>;
+        async fn get(
+            &self,
+            request: tonic::Request<super::GetRequest>,
+        ) -> std::result::Result<tonic::Response<super::Message>, tonic::Status>;
+        async fn take(
+            &self,
+            request: tonic::Request<super::TakeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Jobs>, tonic::Status>;
+        async fn settle(
+            &self,
+            request: tonic::Request<super::SettleRequest>,
+        ) -> std::result::Result<tonic::Response<super::SettleResponse>, tonic::Status>;
     }
     /// Any node takes any call. After the status UNAVAILABLE, repeat the call.
     #[derive(Debug)]
@@ -420,6 +672,49 @@ pub mod pub_sub_server {
                     };
                     Box::pin(fut)
                 }
+                "/broky.pubsub.v1.PubSub/PushBatch" => {
+                    #[allow(non_camel_case_types)]
+                    struct PushBatchSvc<T: PubSub>(pub Arc<T>);
+                    impl<T: PubSub> tonic::server::UnaryService<super::PushBatchRequest>
+                    for PushBatchSvc<T> {
+                        type Response = super::PushResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PushBatchRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as PubSub>::push_batch(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PushBatchSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/broky.pubsub.v1.PubSub/Subscribe" => {
                     #[allow(non_camel_case_types)]
                     struct SubscribeSvc<T: PubSub>(pub Arc<T>);
@@ -462,6 +757,135 @@ pub mod pub_sub_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/broky.pubsub.v1.PubSub/Get" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetSvc<T: PubSub>(pub Arc<T>);
+                    impl<T: PubSub> tonic::server::UnaryService<super::GetRequest>
+                    for GetSvc<T> {
+                        type Response = super::Message;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as PubSub>::get(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/broky.pubsub.v1.PubSub/Take" => {
+                    #[allow(non_camel_case_types)]
+                    struct TakeSvc<T: PubSub>(pub Arc<T>);
+                    impl<T: PubSub> tonic::server::UnaryService<super::TakeRequest>
+                    for TakeSvc<T> {
+                        type Response = super::Jobs;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TakeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as PubSub>::take(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TakeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/broky.pubsub.v1.PubSub/Settle" => {
+                    #[allow(non_camel_case_types)]
+                    struct SettleSvc<T: PubSub>(pub Arc<T>);
+                    impl<T: PubSub> tonic::server::UnaryService<super::SettleRequest>
+                    for SettleSvc<T> {
+                        type Response = super::SettleResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SettleRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as PubSub>::settle(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SettleSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

@@ -11,7 +11,7 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 
 use crate::error::Refusal;
 use crate::job::NEW_JOBS_MAX;
-use crate::limits::{ELEMENTS_MAX, JOBS_MAX, KEY_PARTITIONS_MAX, PATTERNS_MAX};
+use crate::limits::{ELEMENTS_MAX, JOBS_MAX, KEY_PARTITIONS_MAX, PATTERNS_MAX, PUBSUB_BATCH_MESSAGES_MAX};
 use crate::v1::ErrorCode;
 
 /// A request of this size cannot exceed any limit.
@@ -28,6 +28,7 @@ enum List {
     KeyPartitions,
     Receipts,
     NewJobs,
+    Messages,
     Options,
     Headers,
     /// The headers of the jobs that are counted so far. Only each job has a limit.
@@ -36,11 +37,12 @@ enum List {
 }
 
 /// For each [`List`], in its order: the noun, the limit, the code beyond it, and the memory of a decoded element.
-const RULES: [(&str, usize, ErrorCode, usize); 8] = [
+const RULES: [(&str, usize, ErrorCode, usize); 9] = [
     ("patterns", PATTERNS_MAX, ErrorCode::LimitExceeded, 32),
     ("key_partitions", KEY_PARTITIONS_MAX, ErrorCode::LimitExceeded, 32),
     ("receipts", JOBS_MAX as usize, ErrorCode::Malformed, 64),
     ("jobs", NEW_JOBS_MAX, ErrorCode::Malformed, 512),
+    ("messages", PUBSUB_BATCH_MESSAGES_MAX, ErrorCode::BatchTooLarge, 512),
     ("options", 1_024, ErrorCode::Malformed, 128),
     ("headers", ELEMENTS_MAX, ErrorCode::MessageTooLarge, 192),
     ("headers", usize::MAX, ErrorCode::MessageTooLarge, 192),
@@ -80,6 +82,14 @@ impl Shape {
     pub const COPIES: Self = Self(&[list(3, List::Patterns)]);
     /// `broky.pubsub.v1.PushRequest`
     pub const PUBSUB_PUSH: Self = Self(&[list(5, List::Headers)]);
+    /// `broky.pubsub.v1.PushBatchRequest`
+    pub const PUBSUB_BATCH: Self = Self(&[(1, Some(List::Messages), Self::PUBSUB_PUSH)]);
+    /// `broky.pubsub.v1.GetRequest`
+    pub const PUBSUB_GET: Self = FLAT;
+    /// `broky.pubsub.v1.TakeRequest`
+    pub const PUBSUB_TAKE: Self = Self(&[list(2, List::Patterns), list(3, List::Options)]);
+    /// `broky.pubsub.v1.SettleRequest`
+    pub const PUBSUB_SETTLE: Self = Self(&[list(3, List::Receipts)]);
     /// `broky.pubsub.v1.SubscribeRequest`
     pub const PUBSUB_SUBSCRIBE: Self = Self(&[list(1, List::Patterns), list(4, List::KeyPartitions)]);
 

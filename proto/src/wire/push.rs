@@ -211,6 +211,13 @@ impl Push {
         (producer.0 != 0).then_some(Numbered { producer, epoch, sequence })
     }
 
+    /// Whether nothing keeps the requests of this producer from overtaking each other. An old sequence is then no proof
+    /// of a duplicate.
+    #[must_use]
+    pub fn needs_proof(&self) -> bool {
+        self.producer_epoch.0 == 0 || self.sequence.is_of_batch(self.producer_epoch)
+    }
+
     /// Rejects the messages with terms for which `check` fails. Call this before the request is divided.
     pub fn check_terms(&mut self, request: &[u8], check: impl Fn(&[u8], &Fields, Terms) -> Result<(), Refusal>) {
         self.entries.retain(|entry| {

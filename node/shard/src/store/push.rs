@@ -219,8 +219,8 @@ impl Store<'_> {
                 }
             }
             Append::Duplicate(offset) => {
-                // Without a producer epoch, the position proves the duplicate, even when its leader epoch is evicted.
-                let is_reported = |offset: &Offset| push.producer_epoch.0 == 0 || replica.epoch_at(*offset).is_some();
+                // The position proves a duplicate, even when its leader epoch is evicted.
+                let is_reported = |offset: &Offset| push.needs_proof() || replica.epoch_at(*offset).is_some();
                 if let Some(offset) = offset.filter(|_| push.want_positions).filter(is_reported) {
                     note_positions(outcome, (entry.index, 1), vbucket, replica, offset);
                 }

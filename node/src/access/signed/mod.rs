@@ -219,6 +219,7 @@ impl Signer {
         let [push, subscribe, groups] = self.templates.fill(claims)?;
         Ok(User {
             name: self.user_name(),
+            subject_name: Some(format!("{subject} of {}", self.table)),
             id: id_of(&self.table),
             subject: Some(id_of(&format!("{}\0{subject}", self.table))),
             push,

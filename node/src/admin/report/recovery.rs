@@ -107,7 +107,9 @@ impl Admin {
             }
         };
         if tokio::time::timeout(RECORDED_WITHIN, recorded).await.is_err() {
-            tracing::warn!("the cluster has not recorded a loss that this node has seen: the status may lack its details");
+            tracing::warn!(
+                "the cluster has not recorded a loss that this node has seen: the status may lack its details"
+            );
         }
     }
 

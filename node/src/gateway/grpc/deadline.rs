@@ -45,9 +45,7 @@ impl Deadline {
     ///
     /// A malformed value sets no deadline either, because earlier releases serve such calls.
     pub(super) fn of<B>(request: &Request<B>) -> Option<Self> {
-        let value = request.headers().get("grpc-timeout").filter(|_| is_grpc(request))?;
-        let timeout = parse(value)?;
-        (timeout <= TIMEOUT_MAX).then(|| Self(Instant::now() + timeout))
+        timeout_of(request).map(|timeout| Self(Instant::now() + timeout))
     }
 
     /// Sends the response to a call, until the deadline.
@@ -92,6 +90,12 @@ impl<B: Body + Unpin> Body for LimitedBody<B> {
     fn is_end_stream(&self) -> bool {
         self.body.as_ref().is_none_or(Body::is_end_stream)
     }
+}
+
+/// The time that a client gives its call.
+pub(super) fn timeout_of<B>(request: &Request<B>) -> Option<Duration> {
+    let value = request.headers().get("grpc-timeout").filter(|_| is_grpc(request))?;
+    parse(value).filter(|timeout| *timeout <= TIMEOUT_MAX)
 }
 
 fn exceeded() -> HeaderMap {

@@ -56,10 +56,13 @@ impl ClientService {
         self.connection.note_call(request.headers());
         let service = self.clone();
         Box::pin(async move {
-            match service.connection.session(request.headers()).await {
-                session if pubsub::serves(request.uri().path()) => {
-                    Box::pin(pubsub::respond(session, request, service.small.clone())).await.map(ServerBody::Standard)
-                }
+            let session = service.connection.session(request.headers()).await;
+            if let Some(method) = pubsub::Method::of(request.uri().path()) {
+                return Box::pin(method.respond(session, request, service.small.clone()))
+                    .await
+                    .map(ServerBody::Standard);
+            }
+            match session {
                 Ok(session) => service.route(session, request).await,
                 Err(_) if request.uri().path().starts_with(HEALTH) => service.call_standard(request).await,
                 Err(refusal) => refuse(refusal),

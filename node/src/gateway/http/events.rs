@@ -27,7 +27,7 @@ use super::json::Json;
 use super::progress::TICKET_HEADER;
 use super::query::Query;
 use crate::gateway::deliveries::{Deliveries, Item};
-use crate::gateway::position::Position;
+use crate::gateway::position::{Position, trimmed};
 use crate::worker::{Session, client_name};
 
 const EVENT_STREAM: &str = "text/event-stream";
@@ -67,7 +67,7 @@ pub(super) async fn subscribe(
     if let Some(name) = query.one("name")? {
         open.name = String::from_utf8_lossy(&name).into_owned();
     }
-    let start = start_of(&open, &headers, &mut query, session.vbuckets())?;
+    let start = start_of(&open, &headers, &mut query, session.vbuckets().len())?;
     let quiet_heartbeats_max = quiet_heartbeats_of(&mut query)?;
     query.finish("pattern, partition, from, after, ids, heartbeat_ms, name and token")?;
     let mut writer = Writer::new(format, Position::new(&open), matches!(start, Start::Latest(_)));
@@ -126,7 +126,7 @@ fn start_of(open: &v1::Open, headers: &HeaderMap, query: &mut Query, vbuckets: u
     };
     let after = query.one("after")?;
     let ids = [headers.get("last-event-id").map(HeaderValue::as_bytes), after.as_deref()];
-    match ids.into_iter().flatten().find(|id| !id.is_empty()) {
+    match ids.into_iter().flatten().find(|id| !trimmed(id).is_empty()) {
         Some(id) => Position::resume(id, open, vbuckets)
             .map(Start::Resume)
             .map_err(|error| Failure::malformed(error.to_string())),

@@ -2,7 +2,6 @@
 //! have the others.
 
 use broky_proto::job::DUE_MS;
-use broky_proto::limits::{ERROR_BYTES_MAX, JOBS_MAX};
 use broky_proto::v1::{
     ConsumeResponse, ErrorCode, GroupAction, Job, JobState, JobsAction, JobsRequest, JobsResponse, MessagePlace,
     Receipt, ReceiptResult, SettleKind,
@@ -20,13 +19,11 @@ use super::member::{self, Taker};
 use super::query::Query;
 use super::queue;
 use super::read::{RequestBody, read_body};
+use crate::gateway::taker::{WAIT_MS_DEFAULT, receipts_of};
 use crate::json_lists::List;
 use crate::worker::Session;
 
-/// Shorter than the idle timeouts of common proxies.
-const WAIT_MS_DEFAULT: u32 = 20_000;
 const PAGE_DEFAULT: u32 = 100;
-const RECEIPT_BYTES_MAX: usize = 64;
 /// The memory of a decoded header.
 const HEADER_BYTES: usize = 128;
 /// The names of the states in a selection. An answer has the first name of a state.
@@ -298,8 +295,7 @@ fn receipts(kind: SettleKind, mut query: Query, body: &[u8]) -> Result<Vec<Recei
         SettleKind::Extend => (false, false, "receipt, member and sequence"),
     };
     let delay_ms = if has_delay { query.number("delay_ms")?.unwrap_or(0) } else { 0 };
-    let mut error = if has_error { query.text("error")?.unwrap_or_default() } else { String::new() };
-    error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+    let error = if has_error { query.text("error")?.unwrap_or_default() } else { String::new() };
     let mut texts: Vec<String> =
         query.all("receipt").iter().map(|it| String::from_utf8_lossy(it).into_owned()).collect();
     query.finish(known)?;
@@ -310,15 +306,7 @@ fn receipts(kind: SettleKind, mut query: Query, body: &[u8]) -> Result<Vec<Recei
                 .map_err(|error| Failure::malformed(format!("the body must be a JSON array of receipts: {error}")))?,
         );
     }
-    if texts.len() > JOBS_MAX as usize || texts.iter().any(|text| text.len() > RECEIPT_BYTES_MAX) {
-        return Err(Failure::malformed(format!(
-            "give at most {JOBS_MAX} receipts, of at most {RECEIPT_BYTES_MAX} bytes each"
-        )));
-    }
-    Ok(texts
-        .into_iter()
-        .map(|receipt| Receipt { receipt, kind: kind.into(), delay_ms, error: error.clone() })
-        .collect())
+    Ok(receipts_of(texts, kind, delay_ms, error)?)
 }
 
 async fn settle(session: &Session, request: JobsRequest) -> Result<Response<HttpBody>, Failure> {

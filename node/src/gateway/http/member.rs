@@ -6,10 +6,8 @@
 use std::future::poll_fn;
 use std::time::Duration;
 
-use broky_net::tls::sha256;
 use broky_proto::error::Refusal;
 use broky_proto::frame::PREFIX_LEN;
-use broky_proto::limits::NAME_BYTES_MAX;
 use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::{ConsumeRequest, ConsumeResponse, ErrorCode, GroupDefinition, JobsAction, JobsRequest, Join};
 use bytes::Bytes;
@@ -21,6 +19,7 @@ use super::answer::{Failure, HttpBody, JSON, JSON_LINES};
 use super::handover::Lasting;
 use super::json::Json;
 use super::query::Query;
+use crate::gateway::taker::{id_of, milliseconds, name_of};
 use crate::worker::{Membership, Session};
 
 /// The longest wait for the coordinator to confirm a join.
@@ -45,10 +44,7 @@ impl Taker {
         let Some(member) = member(query)? else {
             return if name.is_none() { Ok(Self::default()) } else { Err(needs_member("name")) };
         };
-        let id = id_of(&member);
-        let mut name = String::from_utf8_lossy(&name.filter(|it| !it.is_empty()).unwrap_or(member)).into_owned();
-        name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
-        Ok(Self { id, name })
+        Ok(Self { id: id_of(&member), name: name_of(&name.filter(|it| !it.is_empty()).unwrap_or(member)) })
     }
 
     /// Takes the parameter `sequence`. Without it, the result is 0.
@@ -103,8 +99,7 @@ pub(super) async fn leave(session: &Session, group: String, mut query: Query) ->
 /// Adds the options that a worker must obey to an open object.
 pub(super) fn write_limits(json: &mut Json, definition: &GroupDefinition) {
     for name in ["ack_deadline_ms", "time_limit_ms"] {
-        // A definition omits a time limit of 0.
-        json.field(name, &definition.options.get(name).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0));
+        json.field(name, &milliseconds(definition, name));
     }
 }
 
@@ -131,26 +126,10 @@ fn member(query: &mut Query) -> Result<Option<Bytes>, Failure> {
     }
 }
 
-/// The nodes of all releases must agree on this number.
-fn id_of(member: &[u8]) -> u64 {
-    let [a, b, c, d, e, f, g, h, ..] = sha256(member);
-    u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
-}
-
 fn needs_member(subject: &str) -> Failure {
     Failure::malformed(format!("{subject} needs the parameter member"))
 }
 
 fn unconfirmed() -> Refusal {
     Refusal::new(ErrorCode::NotReady, "the coordinator of the group has not confirmed the member; join again")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn id_of_a_member_never_changes() {
-        assert_eq!(id_of(b"abc"), 0xeacf_018f_bf16_78ba);
-    }
 }

@@ -4,12 +4,10 @@ use std::sync::Arc;
 
 use broky_proto::error::{CONDITION_FAILED, Refusal};
 use broky_proto::id::{ProducerId, Sequence};
-use broky_proto::limits::BATCH_BYTES_MAX;
 use broky_proto::v1::{ErrorCode, Message, Outcome, OutcomeKind, PushRequest, PushResponse};
 use bytes::Bytes;
 use futures_util::stream;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
-use prost::Message as _;
 
 use super::answer::{Failure, HttpBody, JSON, JSON_LINES, status_of};
 use super::json::Json;
@@ -17,8 +15,9 @@ use super::lines;
 use super::query::Query;
 use super::read::{RequestBody, check_encoding, read_body};
 use super::values::etag;
+use crate::gateway::batch::Batch;
 use crate::gateway::retry_key::Content;
-use crate::gateway::trace::{add_trace, trace_of};
+use crate::gateway::trace::trace_of;
 use crate::threads::Cell;
 use crate::worker::{Held, Session};
 
@@ -26,10 +25,6 @@ use crate::worker::{Held, Session};
 const EARLIER_REJECTED: &str = "EARLIER_REJECTED";
 const EARLIER_REJECTED_REASON: &str = "an earlier message of this producer was rejected: repeat that request first, \
     or give it up and push with a new producer number";
-/// The number of `PushRequest.messages`.
-const MESSAGES_FIELD: u32 = 1;
-/// The tag and the length of a message, and the other fields of its request.
-const FRAMING_BYTES_MAX: usize = 32;
 
 /// How the node recognises a repeated request.
 pub(super) enum Repeats {
@@ -39,21 +34,6 @@ pub(super) enum Repeats {
     ByKey(HeaderValue),
     /// By the producer id and the first sequence, as in gRPC.
     BySequence { producer: u64, sequence: u64 },
-}
-
-/// Encodes each message of a request at once. Decoded, they can take twenty times the size of the body.
-#[derive(Default)]
-pub(super) struct Batch {
-    trace: Vec<(String, Bytes)>,
-    message_bytes_max: usize,
-    /// The producer id and the first sequence, unless `content` decides them.
-    numbers: (u64, u64),
-    content: Option<Content>,
-    /// The messages without and with the trace context.
-    plain: Vec<u8>,
-    traced: Vec<u8>,
-    messages: usize,
-    has_terms: bool,
 }
 
 /// Pushes the body as one message.
@@ -188,13 +168,15 @@ pub(super) async fn push(
     // The session polls this future only when the user's rate limit allows a request.
     let request = async move {
         let body = read_body(&reader, body, too_large).await?;
-        let mut batch = Batch::new(repeats, trace, reader.topology().borrow().message_bytes_max as usize);
+        let content = if let Repeats::ByKey(key) = &repeats { Some(Content::new(key.as_bytes())) } else { None };
+        let mut batch = Batch::new(&reader, trace, content);
         // The body counts for the batch during the next wait.
         messages(body.clone(), &mut batch)?;
-        if batch.has_terms {
+        if batch.has_terms() {
             reader.check_upgraded().await?;
         }
-        Ok(batch.finish(&reader))
+        let (producer_id, sequence) = repeats.numbers(&batch, &reader);
+        Ok(batch.finish(&PushRequest { producer_id, sequence, want_positions: true, ..PushRequest::default() }))
     };
     let Some(mut response) = session.push_one(Box::pin(stream::once(request))).await? else {
         unreachable!("the stream had a request")
@@ -229,50 +211,18 @@ impl Repeats {
             (_, _, Some(_)) => Err(Failure::malformed("give either Idempotency-Key, or producer and sequence")),
         }
     }
-}
 
-impl Batch {
-    fn new(repeats: Repeats, trace: Vec<(String, Bytes)>, message_bytes_max: usize) -> Self {
-        let mut batch = Self { trace, message_bytes_max, ..Self::default() };
-        match repeats {
-            Repeats::Unrecognised => {}
-            Repeats::ByKey(key) => batch.content = Some(Content::new(key.as_bytes())),
-            Repeats::BySequence { producer, sequence } => batch.numbers = (producer, sequence),
-        }
-        batch
-    }
-
-    pub(super) fn add(&mut self, mut message: Message) {
-        let append = |message: &Message, out: &mut Vec<u8>| {
-            out.reserve(message.encoded_len() + FRAMING_BYTES_MAX);
-            prost::encoding::message::encode(MESSAGES_FIELD, message, out);
-        };
-        self.messages += 1;
-        self.has_terms |= !message.encode_terms().is_empty();
-        // A retry has another trace, so the producer id must not depend on it.
-        self.content.iter_mut().for_each(|content| content.add_message(&message));
-        append(&message, &mut self.plain);
-        if !self.trace.is_empty() && self.traced.len() <= BATCH_BYTES_MAX {
-            add_trace(&mut message, &self.trace, self.message_bytes_max);
-            append(&message, &mut self.traced);
-        }
-    }
-
-    /// The encoded `PushRequest`. It has no trace context, if that would make it too large.
-    fn finish(self, session: &Session) -> Bytes {
-        let (producer_id, sequence) = match self.content.map(Content::producer) {
-            None => self.numbers,
-            Some(producer) if self.messages == 1 && session.knows_retry_keys() => {
+    /// The producer id and the first sequence of a batch.
+    fn numbers(&self, batch: &Batch, session: &Session) -> (u64, u64) {
+        match (self, batch.content().map(Content::producer)) {
+            (Self::BySequence { producer, sequence }, _) => (*producer, *sequence),
+            (_, None) => (0, 0),
+            (_, Some(producer)) if batch.len() == 1 && session.knows_retry_keys() => {
                 (producer, Sequence::of_retry_key(0).0)
             }
             // The messages of a batch must keep their order, as those of a producer do.
-            Some(producer) => (producer, 1),
-        };
-        let options = PushRequest { producer_id, sequence, want_positions: true, ..PushRequest::default() };
-        let has_trace = !self.trace.is_empty() && self.traced.len() + options.encoded_len() <= BATCH_BYTES_MAX;
-        let mut request = if has_trace { self.traced } else { self.plain };
-        request.extend(options.encode_to_vec());
-        request.into()
+            (_, Some(producer)) => (producer, 1),
+        }
     }
 }
 

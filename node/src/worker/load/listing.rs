@@ -23,7 +23,7 @@ impl Selection {
         let has_text = |text: &str| {
             connection.label.name().contains(text) || connection.address.is_some_and(|it| it.to_string().contains(text))
         };
-        self.user.as_deref().is_none_or(|user| connection.user == Some(user))
+        self.user.as_deref().is_none_or(|user| connection.user.is_some_and(|it| it.is_called(user)))
             && self.find.as_deref().is_none_or(has_text)
     }
 }
@@ -50,7 +50,7 @@ pub(super) async fn list(clients: &Clients, selection: &Selection) -> LoadReport
         let report = ConnectionReport {
             id: connection.label.id.to_string(),
             node: String::new(),
-            user: connection.user.map(str::to_owned),
+            user: connection.user.map(|user| user.full_name().to_owned()),
             name: connection.label.name().to_owned(),
             address: connection.address,
             protocol: connection.label.protocol.map(|protocol| protocol.name().to_owned()),

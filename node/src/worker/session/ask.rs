@@ -105,7 +105,7 @@ impl Session {
                 }
             }
         };
-        Some(Audit::new(&self.user.name, self.worker.clients.address(self.connection), &call))
+        Some(Audit::new(self.user.full_name(), self.worker.clients.address(self.connection), &call))
     }
 
     /// Checks that all nodes know the terms of messages. Gives them some time to answer.
@@ -153,7 +153,7 @@ impl Session {
             meter.note_pushed(Instant::now(), request.encoded_len());
         }
         self.gauge.note_pushed(
-            &self.user.name,
+            self.user.full_name(),
             || request.encoded_len(),
             &request.new_jobs,
             |job| {

@@ -41,6 +41,7 @@ mod tests;
 use std::sync::Arc;
 
 use broky_proto::error::Refusal;
+use broky_proto::id::VBucketCount;
 use broky_proto::v1::TopologyResponse;
 use broky_ring::level::Level;
 use bytes::Bytes;
@@ -100,8 +101,18 @@ impl Session {
         &self.user.name
     }
 
-    pub(crate) fn vbuckets(&self) -> usize {
-        self.worker.shard.read().config().vbuckets.get().into()
+    /// A hash of the subject of the user's signed token. Zero for each other user.
+    pub(crate) fn subject_hash(&self) -> u32 {
+        self.user.subject_hash()
+    }
+
+    /// Whether all nodes have this feature level.
+    pub(crate) fn has_level(&self, level: Level) -> bool {
+        self.worker.peers.borrowed_map().level() >= level
+    }
+
+    pub(crate) fn vbuckets(&self) -> VBucketCount {
+        self.worker.shard.read().config().vbuckets
     }
 
     /// Whether all nodes keep retry keys apart from producers.

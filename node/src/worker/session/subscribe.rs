@@ -112,13 +112,13 @@ impl Session {
         let shards = usize::from(self.worker.shard.read().config().shards);
         let start = open.start.as_ref().and_then(|start| start.start.as_ref());
         let repeats = match start {
-            Some(Start::Resume(resume)) => resume.cursors.len().saturating_sub(self.vbuckets()),
+            Some(Start::Resume(resume)) => resume.cursors.len().saturating_sub(self.vbuckets().len()),
             None | Some(Start::Live(_) | Start::Earliest(_) | Start::Latest(_)) => 0,
         };
         let bytes = shards * (PART_BYTES + filters.sum::<usize>()) + repeats * REPEAT_BYTES;
         let charge = self.charge_reader(bytes)?;
         let is_packed = matches!(start, Some(Start::Resume(resume)) if resume.packed.is_some());
-        let request_bytes = request_bytes + if is_packed { self.vbuckets() * size_of::<Cursor>() } else { 0 };
+        let request_bytes = request_bytes + if is_packed { self.vbuckets().len() * size_of::<Cursor>() } else { 0 };
         // The other shards compile the patterns only after the reservation has ended, so it is twice as large.
         let request_charge = (self.charge_reader(request_bytes)?, Reservation::new(2 * (bytes + request_bytes))?);
         let current = open.current_vbuckets(self.worker.shard.read().config().vbuckets);

@@ -15,6 +15,9 @@ use super::{JOBS, PATIENCE, Shop, Target, VALUES};
 use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
 
+/// The hash of a signed token's subject.
+const SUBJECT: u32 = 1 << 20;
+
 pub(super) struct Writer {
     pushes_jobs: bool,
     /// Has no message between two writes.
@@ -94,7 +97,13 @@ impl World {
         let Some(to) = self.target(self.vbuckets.vbucket_of(Token::of(b"", &message.key))) else { return };
         let number = usize::try_from(self.worker_mut(to.0).next()).unwrap();
         let this = &mut self.shop.writers[at];
-        this.request.producer_epoch += 1;
+        if Sequence(this.request.sequence).is_retry_key() {
+            // As during an upgrade, the attempts have both forms of a subject's retry key.
+            this.request.producer_epoch = SUBJECT;
+            this.request.producer_id ^= u64::from(SUBJECT);
+        } else {
+            this.request.producer_epoch += 1;
+        }
         let request = Bytes::from(this.request.encode_to_vec());
         let push = scan_push(&request, usize::MAX).unwrap();
         let patience = if self.nemesis.is_calm { 4 * PATIENCE } else { self.shop.rng.around(PATIENCE / 4) };

@@ -10,22 +10,27 @@
 use std::task::{Context, Poll};
 
 use broky_proto::error::Refusal;
-use broky_proto::limits::COUNTED_GAP_MAX;
-use broky_proto::pubsub_v1::{Batch, Gap, Message, SubscribeRequest, subscribe_request};
+use broky_proto::frame::{self, PREFIX_LEN};
+use broky_proto::id::VBucketCount;
+use broky_proto::pubsub_v1::{Batch, SubscribeRequest, subscribe_request};
 use broky_proto::v1::{self, ErrorCode, start::Start};
-use broky_proto::wire::Part;
+use broky_proto::wire::{Fields, Part};
+use broky_ring::level::Level;
 use bytes::Bytes;
 use prost::Message as _;
 
+use super::message;
 use crate::client_memory::Charge;
 use crate::gateway::deliveries::{Deliveries, Item};
-use crate::gateway::position::{IdError, Position};
+use crate::gateway::position::{IdError, Position, SUFFIX_CHANGES_MAX, suffix_of, trimmed};
 use crate::worker::Session;
 
 /// A batch takes no further message at this size.
 const BATCH_BYTES: usize = 32 << 10;
 /// A poll yields to other tasks after this many items.
 const ITEMS_MAX: usize = 256;
+/// About the bytes that a batch with one message has besides the stored message and the token.
+const FRAMING_BYTES: usize = 48;
 /// The memory of a vbucket's offset: once plain, and once packed.
 const OFFSET_BYTES: usize = 14;
 
@@ -34,14 +39,16 @@ pub(super) struct Batches {
     deliveries: Deliveries,
     builder: Builder,
     /// An item that must follow the batch before it.
-    postponed: Option<Result<Item, Refusal>>,
+    postponed: Option<Result<Item<Bytes>, Refusal>>,
     _charge: Charge,
 }
 
 /// Collects the next batch, and keeps the position after it.
 struct Builder {
+    /// The encoded messages, after room for the gRPC prefix. Empty without a message.
+    messages: Vec<u8>,
+    /// The other fields.
     batch: Batch,
-    batch_bytes: usize,
     cluster_id: Bytes,
     /// The next offset of each vbucket. A node can repeat messages after a resume.
     offsets: Vec<u64>,
@@ -52,31 +59,44 @@ struct Builder {
     awaits_values: bool,
     /// Whether the position has changed since the last token.
     has_moved: bool,
+    /// `None` unless the reader appends suffixes to its token.
+    suffix: Option<Suffix>,
+}
+
+/// The changes of a position since the last batch.
+#[derive(Default)]
+struct Suffix {
+    changes: Vec<(u16, u64)>,
+    /// The number of changes that the reader's token can still take. Zero when the next batch needs a whole token.
+    room: usize,
 }
 
 impl Batches {
     pub(super) async fn open(session: &Session, request: SubscribeRequest, agent: &str) -> Result<Self, Refusal> {
-        let SubscribeRequest { patterns, start, resume_token, key_partitions, omit_tokens, name } = request;
+        let SubscribeRequest { patterns, start, resume_token, key_partitions, omit_tokens, name, short_tokens } =
+            request;
         let mut open = v1::Open {
             patterns: patterns.into_iter().map(Bytes::from).collect(),
             key_partitions: key_partitions.into_iter().map(Bytes::from).collect(),
             name: if name.is_empty() { agent.to_owned() } else { name },
             ..v1::Open::default()
         };
-        let start = start_of(&open, start, resume_token, session.vbuckets())?;
+        let start = start_of(&open, start, &resume_token, session.vbuckets())?;
         let position = (!omit_tokens).then(|| Position::new(&open));
         open.start = Some(v1::Start { start: Some(start.clone()) });
         let (mut deliveries, confirmed) = Deliveries::open(session, open).await?;
         deliveries.leave_when_aside();
         let charge = session.charge_reader(confirmed.vbuckets as usize * OFFSET_BYTES)?;
-        Ok(Self { deliveries, builder: Builder::new(&confirmed, &start, position), postponed: None, _charge: charge })
+        let suffix = (short_tokens && session.has_level(Level::PUBSUB)).then(Suffix::default);
+        let builder = Builder { suffix, ..Builder::new(&confirmed, &start, position) };
+        Ok(Self { deliveries, builder, postponed: None, _charge: charge })
     }
 
-    /// The next batch, or the error that ends the subscription.
-    pub(super) fn poll_batch(&mut self, cx: &mut Context<'_>) -> Poll<Result<Batch, Refusal>> {
+    /// The next batch with its gRPC prefix, or the error that ends the subscription.
+    pub(super) fn poll_batch(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Refusal>> {
         let Self { deliveries, builder, postponed, .. } = self;
         for taken in 1..=ITEMS_MAX {
-            let Poll::Ready(item) = postponed.take().map_or_else(|| deliveries.poll_item(cx), Poll::Ready) else {
+            let Poll::Ready(item) = postponed.take().map_or_else(|| deliveries.poll_encoded(cx), Poll::Ready) else {
                 break;
             };
             if builder.must_end_before(&item)
@@ -98,7 +118,7 @@ impl Builder {
     fn new(confirmed: &v1::Confirmed, start: &Start, position: Option<Position>) -> Self {
         let mut builder = Self {
             batch: Batch::default(),
-            batch_bytes: 0,
+            messages: Vec::new(),
             // Without a copy, the stream would keep the whole confirmation with its cursors.
             cluster_id: Bytes::copy_from_slice(&confirmed.cluster_id),
             offsets: vec![0; confirmed.vbuckets as usize],
@@ -106,6 +126,7 @@ impl Builder {
             is_confirmed: false,
             awaits_values: matches!(start, Start::Latest(_)),
             has_moved: true,
+            suffix: None,
         };
         if let Start::Resume(resume) = start {
             builder.advance_all(&resume.cursors);
@@ -113,21 +134,21 @@ impl Builder {
         builder
     }
 
-    fn must_end_before(&self, item: &Result<Item, Refusal>) -> bool {
+    fn must_end_before(&self, item: &Result<Item<Bytes>, Refusal>) -> bool {
         match item {
             Ok(Item::Message(_, message)) => {
-                self.batch_bytes > 0 && self.batch_bytes + message.encoded_len() > BATCH_BYTES
+                !self.messages.is_empty() && self.messages.len() + message.len() > BATCH_BYTES
             }
-            Ok(Item::Gaps(_)) => !self.batch.messages.is_empty(),
+            Ok(Item::Gaps(_)) => !self.messages.is_empty(),
             Ok(Item::Rest(_)) => false,
             Err(_) => true,
         }
     }
 
-    fn add(&mut self, item: Item) {
+    fn add(&mut self, item: Item<Bytes>) {
         match item {
             Item::Gaps(gaps) => gaps.iter().for_each(|gap| self.add_gap(gap)),
-            Item::Message(part, message) => self.add_message(part, message),
+            Item::Message(part, message) => self.add_message(part, &message),
             Item::Rest(rest) => {
                 self.batch.expired += rest.expired;
                 self.advance_all(&rest.cursors);
@@ -137,32 +158,23 @@ impl Builder {
         }
     }
 
-    fn add_message(&mut self, part: Part, message: v1::Message) {
-        if part == Part::Messages && self.advance(message.vbucket, message.offset.saturating_add(1)) == 0 {
+    fn add_message(&mut self, part: Part, stored: &[u8]) {
+        let Ok(fields) = Fields::scan(stored) else { unreachable!("the delivery was scanned") };
+        if part == Part::Messages && self.advance(fields.vbucket, fields.offset.saturating_add(1)) == 0 {
             return;
         }
-        self.batch_bytes += message.encoded_len();
-        self.batch.messages.push(Message {
-            key: String::from_utf8_lossy(&message.key).into_owned(),
-            key_partition: String::from_utf8_lossy(&message.key_partition).into_owned(),
-            payload: message.payload,
-            headers: message.headers,
-            retain: message.retain,
-        });
+        if self.messages.is_empty() {
+            let token_bytes = self.position.as_ref().filter(|_| self.suffix.is_none()).map_or(0, Position::id_bytes);
+            self.messages.reserve(PREFIX_LEN + stored.len() + token_bytes + FRAMING_BYTES);
+            self.messages.resize(PREFIX_LEN, 0);
+        }
+        message::append(stored, &fields, &mut self.messages);
     }
 
-    /// Joins the gaps with the same reason, because one loss usually concerns many vbuckets.
     fn add_gap(&mut self, gap: &v1::Gap) {
         let missed = self.advance(gap.vbucket, gap.to).min(gap.to.saturating_sub(gap.from));
-        if missed == 0 {
-            return;
-        }
-        let messages = if missed < COUNTED_GAP_MAX { missed } else { 0 };
-        let reason = gap.reason().as_str_name().trim_start_matches("GAP_REASON_");
-        match self.batch.gaps.iter_mut().find(|it| it.reason == reason) {
-            Some(known) if known.messages == 0 || messages == 0 => known.messages = 0,
-            Some(known) => known.messages += messages,
-            None => self.batch.gaps.push(Gap { reason: reason.to_owned(), messages }),
+        if missed > 0 {
+            message::add_gap(&mut self.batch.gaps, gap, missed);
         }
     }
 
@@ -180,30 +192,65 @@ impl Builder {
         // A cluster of an early release begins at offset 0, and the position needs these cursors too.
         if let Some(position) = self.position.as_mut().filter(|_| distance > 0 || !self.is_confirmed) {
             position.advance(vbucket, offset);
+            self.suffix.iter_mut().for_each(|suffix| suffix.add(vbucket, offset));
             self.has_moved = true;
         }
         distance
     }
 
     /// `None` when the reader would learn nothing.
-    fn take(&mut self) -> Option<Batch> {
+    fn take(&mut self) -> Option<Bytes> {
         let position = self.position.as_mut().filter(|_| !self.awaits_values);
-        let has_news = self.batch != Batch::default() || self.has_moved && position.is_some();
+        let has_news =
+            !self.messages.is_empty() || self.batch != Batch::default() || self.has_moved && position.is_some();
         if !has_news || !self.is_confirmed {
             return None;
         }
         if let Some(position) = position {
-            self.batch.resume_token = position.quick_id(&self.cluster_id);
+            match &mut self.suffix {
+                Some(suffix) if suffix.room > 0 => self.batch.token_suffix = suffix.take(),
+                Some(suffix) => {
+                    *suffix = Suffix { changes: Vec::new(), room: SUFFIX_CHANGES_MAX };
+                    self.batch.resume_token = position.id(&self.cluster_id);
+                }
+                None => self.batch.resume_token = position.quick_id(&self.cluster_id),
+            }
             self.has_moved = false;
         }
-        self.batch_bytes = 0;
-        Some(std::mem::take(&mut self.batch))
+        let (batch, mut framed) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.messages));
+        framed.reserve_exact(PREFIX_LEN + batch.encoded_len());
+        framed.resize(framed.len().max(PREFIX_LEN), 0);
+        batch.encode_raw(&mut framed);
+        let prefix = frame::prefix(framed.len() - PREFIX_LEN);
+        framed.split_at_mut(PREFIX_LEN).0.copy_from_slice(&prefix);
+        // The charge counts only the length.
+        framed.shrink_to(framed.len() + framed.len() / 4);
+        Some(framed.into())
     }
 }
 
-fn start_of(open: &v1::Open, start: i32, resume_token: String, vbuckets: usize) -> Result<Start, Refusal> {
-    if !resume_token.is_empty() {
-        return Position::resume(resume_token.as_bytes(), open, vbuckets).map(Start::Resume).map_err(bad_token);
+impl Suffix {
+    fn add(&mut self, vbucket: u32, offset: u64) {
+        let Some(vbucket) = u16::try_from(vbucket).ok().filter(|_| self.room > 0) else { return self.room = 0 };
+        match self.changes.last_mut() {
+            Some((last, known)) if *last == vbucket => *known = offset,
+            Some(_) | None => {
+                self.changes.push((vbucket, offset));
+                self.room -= 1;
+            }
+        }
+    }
+
+    fn take(&mut self) -> String {
+        let suffix = if self.changes.is_empty() { String::new() } else { suffix_of(&self.changes) };
+        self.changes.clear();
+        suffix
+    }
+}
+
+fn start_of(open: &v1::Open, start: i32, resume_token: &str, vbuckets: VBucketCount) -> Result<Start, Refusal> {
+    if !trimmed(resume_token.as_bytes()).is_empty() {
+        return Position::resume_changed(resume_token.as_bytes(), open, vbuckets).map(Start::Resume).map_err(bad_token);
     }
     match subscribe_request::Start::try_from(start) {
         Ok(subscribe_request::Start::Live) => Ok(Start::Live(v1::Live {})),
@@ -218,7 +265,7 @@ fn bad_token(error: IdError) -> Refusal {
         IdError::Damaged => "the resume_token is no token of this service, or is cut or altered",
         IdError::Version(_) => "the resume_token is from a newer version of broky",
         IdError::OtherSubscription => {
-            "the resume_token belongs to a subscription with other patterns or key_partitions"
+            "the resume_token belongs to a subscription that lacked some of these key_partitions"
         }
     };
     Refusal::new(ErrorCode::Malformed, reason)
@@ -239,8 +286,12 @@ mod tests {
         v1::Cursor { vbucket, offset, ..v1::Cursor::default() }
     }
 
-    fn message(part: Part, offset: u64) -> Item {
-        Item::Message(part, v1::Message { vbucket: 1, offset, ..v1::Message::default() })
+    fn message(part: Part, offset: u64) -> Item<Bytes> {
+        Item::Message(part, v1::Message { vbucket: 1, offset, ..v1::Message::default() }.encode_to_vec().into())
+    }
+
+    fn take(builder: &mut Builder) -> Batch {
+        Batch::decode(builder.take().unwrap().slice(PREFIX_LEN..)).unwrap()
     }
 
     fn cursors_of(batch: &Batch) -> Vec<v1::Cursor> {
@@ -253,19 +304,33 @@ mod tests {
         builder.add(message(Part::Messages, 5));
         builder.add(Item::Gaps(vec![v1::Gap { vbucket: 1, from: 6, to: 10, ..v1::Gap::default() }]));
         builder.add(message(Part::Messages, 10));
-        let batch = builder.take().unwrap();
+        let batch = take(&mut builder);
         assert_eq!((batch.messages.len(), batch.gaps[0].messages), (1, 2));
         assert_eq!(cursors_of(&batch), [cursor(0, 0), cursor(1, 11)]);
         assert_eq!(builder.take(), None);
     }
 
     #[test]
+    fn token_with_suffixes_is_exact_after_each_batch() {
+        let mut builder = Builder { suffix: Some(Suffix::default()), ..builder(&Start::Live(v1::Live {})) };
+        let (mut kept, mut whole_tokens) = (Batch::default(), 0);
+        for offset in 5..300 {
+            builder.add(message(Part::Messages, offset));
+            let Batch { resume_token, token_suffix, .. } = take(&mut builder);
+            whole_tokens += usize::from(!resume_token.is_empty());
+            kept.resume_token = if resume_token.is_empty() { kept.resume_token + &token_suffix } else { resume_token };
+            assert_eq!(cursors_of(&kept), [cursor(0, 0), cursor(1, offset + 1)]);
+        }
+        assert_eq!(whole_tokens, 3);
+    }
+
+    #[test]
     fn first_token_follows_the_last_value() {
         let mut builder = builder(&Start::Latest(v1::Latest::default()));
         builder.add(message(Part::Retained, 2));
-        let values = builder.take().unwrap();
+        let values = take(&mut builder);
         assert_eq!((values.messages.len(), &*values.resume_token), (1, ""));
         builder.add(Item::Rest(v1::Delivery { has_latest: true, ..v1::Delivery::default() }));
-        assert_eq!(cursors_of(&builder.take().unwrap()), [cursor(0, 0), cursor(1, 5)]);
+        assert_eq!(cursors_of(&take(&mut builder)), [cursor(0, 0), cursor(1, 5)]);
     }
 }

@@ -7,69 +7,115 @@
 //! a subscription itself ([`unsent`]).
 
 mod batches;
+mod jobs;
+mod message;
 mod push;
+mod push_batch;
 mod unsent;
 
 use std::sync::mpsc;
+use std::time::Duration;
 
 use broky_net::http2::Received;
 use broky_proto::error::{CODE_METADATA, Refusal};
 use broky_proto::frame;
 use broky_proto::limits::{BATCH_BYTES_MAX, SUBSCRIBE_REQUEST_BYTES_MAX};
 use broky_proto::pubsub_v1::pub_sub_server::{PubSub, PubSubServer};
-use broky_proto::pubsub_v1::{Batch, PushRequest, PushResponse, SubscribeRequest};
-use broky_proto::v1::ErrorCode;
+use broky_proto::pubsub_v1::{
+    Batch, GetRequest, Jobs, Message, PushBatchRequest, PushRequest, PushResponse, SettleRequest, SettleResponse,
+    SubscribeRequest, TakeRequest,
+};
+use broky_proto::v1::{ErrorCode, ValueRequest};
 use broky_proto::wire::Shape;
 use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, stream};
 use http::{Request, Response};
-use http_body_util::Full;
+use http_body_util::{BodyExt as _, Full};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 use tower_service::Service as _;
 
 use self::batches::Batches;
 use self::unsent::Unsent;
+use super::deadline::timeout_of;
 use super::read::Messages;
 use super::small::SmallFrames;
 use super::standard::StandardBody;
 use super::status::{bound_message, violation};
 use crate::gateway::trace::trace_of;
+use crate::gateway::value::{NO_VALUE, read_value};
 use crate::process_memory::Reservation;
 use crate::worker::{PushTurn, Session, client_name};
 
-const PUSH: &str = "/broky.pubsub.v1.PubSub/Push";
 pub(super) const SUBSCRIBE: &str = "/broky.pubsub.v1.PubSub/Subscribe";
+
+/// The kind of a call, and the lists of its request.
+#[derive(Clone, Copy)]
+pub(super) enum Method {
+    Push(Shape),
+    Ask(Shape),
+    Subscribe,
+}
 
 /// One call, with the facts from its headers.
 enum Call {
     Push { turn: PushTurn, trace: Vec<(String, Bytes)> },
+    Ask { session: Session, timeout: Option<Duration> },
     Subscribe { session: Session, agent: String, opened: mpsc::SyncSender<Batches> },
 }
 
-pub(super) fn serves(path: &str) -> bool {
-    path == PUSH || path == SUBSCRIBE
+type Answer<T> = Result<tonic::Response<T>, Status>;
+
+impl Method {
+    pub(super) fn of(path: &str) -> Option<Self> {
+        Some(match path.strip_prefix("/broky.pubsub.v1.PubSub/")? {
+            "Push" => Self::Push(Shape::PUBSUB_PUSH),
+            "PushBatch" => Self::Push(Shape::PUBSUB_BATCH),
+            "Get" => Self::Ask(Shape::PUBSUB_GET),
+            "Take" => Self::Ask(Shape::PUBSUB_TAKE),
+            "Settle" => Self::Ask(Shape::PUBSUB_SETTLE),
+            "Subscribe" => Self::Subscribe,
+            _ => return None,
+        })
+    }
+
+    /// Serves a call. `session` is an error when the user is unknown, or the node is full.
+    pub(super) async fn respond(
+        self,
+        session: Result<Session, Refusal>,
+        request: Request<Received>,
+        small: SmallFrames,
+    ) -> Response<StandardBody> {
+        let response = match (session, self) {
+            (Ok(session), Self::Push(shape)) => serve_push(&session, request, shape).await,
+            (Ok(session), Self::Ask(shape)) => serve_ask(session, request, shape).await,
+            (Ok(session), Self::Subscribe) => serve_subscribe(session, request, small).await,
+            (Err(refusal), _) => Err(refusal),
+        };
+        let mut response = response.unwrap_or_else(|refusal| status_of(&refusal).into_http());
+        bound_message(response.headers_mut());
+        response
+    }
 }
 
-/// Serves a call. `session` is an error when the user is unknown, or the node is full.
-pub(super) async fn respond(
-    session: Result<Session, Refusal>,
+async fn serve_push(
+    session: &Session,
     request: Request<Received>,
-    small: SmallFrames,
-) -> Response<StandardBody> {
-    let response = match session {
-        Ok(session) if request.uri().path() == PUSH => serve_push(&session, request).await,
-        Ok(session) => serve_subscribe(session, request, small).await,
-        Err(refusal) => Err(refusal),
-    };
-    let mut response = response.unwrap_or_else(|refusal| status_of(&refusal).into_http());
-    bound_message(response.headers_mut());
-    response
+    shape: Shape,
+) -> Result<Response<StandardBody>, Refusal> {
+    let call = Call::Push { turn: session.push_turn().await, trace: trace_of(request.headers()) };
+    call.serve(session, request, shape).await
 }
 
-async fn serve_push(session: &Session, request: Request<Received>) -> Result<Response<StandardBody>, Refusal> {
-    let call = Call::Push { turn: session.push_turn().await, trace: trace_of(request.headers()) };
-    call.serve(PUSH, Messages::new(session, request, BATCH_BYTES_MAX, ErrorCode::MessageTooLarge)).await
+async fn serve_ask(
+    session: Session,
+    request: Request<Received>,
+    shape: Shape,
+) -> Result<Response<StandardBody>, Refusal> {
+    let call = Call::Ask { session: session.clone(), timeout: timeout_of(&request) };
+    let response = call.serve(&session, request, shape).await?;
+    // A slow client can keep a large answer for long.
+    Ok(response.map(|body| StandardBody::new(body.map_frame(move |it| it.map_data(|data| session.counted(data))))))
 }
 
 async fn serve_subscribe(
@@ -80,24 +126,36 @@ async fn serve_subscribe(
     let agent = client_name(request.headers());
     // grpcurl needs no padding, and would print it.
     let small = if agent.starts_with("grpcurl") { SmallFrames::default() } else { small };
-    let requests = Messages::new(&session, request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded);
     let (opened, batches) = mpsc::sync_channel(1);
-    let response = Call::Subscribe { session: session.clone(), agent, opened }.serve(SUBSCRIBE, requests).await?;
+    let call = Call::Subscribe { session: session.clone(), agent, opened };
+    let response = call.serve(&session, request, Shape::PUBSUB_SUBSCRIBE).await?;
     let Ok(batches) = batches.try_recv() else { return Ok(response) };
     Ok(response.map(|_| StandardBody::new(Unsent::new(session, batches, small))))
 }
 
 impl Call {
-    async fn serve(self, path: &'static str, mut requests: Messages) -> Result<Response<StandardBody>, Refusal> {
+    async fn serve(
+        self,
+        session: &Session,
+        mut request: Request<Received>,
+        shape: Shape,
+    ) -> Result<Response<StandardBody>, Refusal> {
+        // A subscription or a take copies its patterns several times.
+        let (bytes_max, too_large, copies) = match &self {
+            Self::Push { .. } if request.uri().path().ends_with("Batch") => {
+                (BATCH_BYTES_MAX, ErrorCode::BatchTooLarge, 3)
+            }
+            Self::Push { .. } => (BATCH_BYTES_MAX, ErrorCode::MessageTooLarge, 1),
+            Self::Ask { .. } | Self::Subscribe { .. } => (SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded, 4),
+        };
+        let uri = std::mem::take(request.uri_mut());
+        let mut requests = Messages::new(session, request, bytes_max, too_large);
         let message = requests.next().await.ok_or_else(|| violation("the call holds no request"))??;
         drop(requests);
-        let shape = if path == PUSH { Shape::PUBSUB_PUSH } else { Shape::PUBSUB_SUBSCRIBE };
-        // A subscription copies its patterns several times while it opens.
-        let copies = if path == PUSH { 1 } else { 4 };
         let _reservation = Reservation::new(copies * shape.weigh(&message)?)?;
         let prefix = Bytes::copy_from_slice(&frame::prefix(message.len()));
         let mut request = Request::new(Full::new(prefix.chain(message)));
-        *request.uri_mut() = http::Uri::from_static(path);
+        *request.uri_mut() = uri;
         let Ok(response) = PubSubServer::new(self).call(request).await;
         Ok(response)
     }
@@ -107,23 +165,49 @@ impl Call {
 impl PubSub for Call {
     type SubscribeStream = stream::Empty<Result<Batch, Status>>;
 
-    async fn push(&self, request: tonic::Request<PushRequest>) -> Result<tonic::Response<PushResponse>, Status> {
-        let Self::Push { turn, trace } = self else { unreachable!("the path decides the kind of a call") };
+    async fn push(&self, request: tonic::Request<PushRequest>) -> Answer<PushResponse> {
+        let Self::Push { turn, trace } = self else { wrong_kind() };
         push::push(turn, request.into_inner(), trace).await.map(tonic::Response::new)
     }
 
-    async fn subscribe(
-        &self,
-        request: tonic::Request<SubscribeRequest>,
-    ) -> Result<tonic::Response<Self::SubscribeStream>, Status> {
-        let Self::Subscribe { session, agent, opened } = self else {
-            unreachable!("the path decides the kind of a call")
-        };
+    async fn push_batch(&self, request: tonic::Request<PushBatchRequest>) -> Answer<PushResponse> {
+        let Self::Push { turn, trace } = self else { wrong_kind() };
+        push_batch::push(turn, request.into_inner(), trace).await.map(tonic::Response::new)
+    }
+
+    async fn subscribe(&self, request: tonic::Request<SubscribeRequest>) -> Answer<Self::SubscribeStream> {
+        let Self::Subscribe { session, agent, opened } = self else { wrong_kind() };
         let batches = Batches::open(session, request.into_inner(), agent).await;
         let sent = opened.try_send(batches.map_err(|refusal| status_of(&refusal))?);
         assert!(sent.is_ok(), "a call opens one subscription");
         Ok(tonic::Response::new(stream::empty()))
     }
+
+    async fn get(&self, request: tonic::Request<GetRequest>) -> Answer<Message> {
+        let Self::Ask { session, .. } = self else { wrong_kind() };
+        let GetRequest { key, key_partition } = request.into_inner();
+        let request = ValueRequest { key: key.into(), key_partition: key_partition.into() };
+        let found = read_value(session, request, false).await.map_err(|refusal| status_of(&refusal))?;
+        let mut value = found.ok_or_else(|| Status::not_found(format!("NO_VALUE: {NO_VALUE}")))?;
+        value.payload = session.charged(value.payload).map_err(|refusal| status_of(&refusal))?;
+        Ok(tonic::Response::new(message::of(value)))
+    }
+
+    async fn take(&self, request: tonic::Request<TakeRequest>) -> Answer<Jobs> {
+        let Self::Ask { session, timeout } = self else { wrong_kind() };
+        let jobs = jobs::take(session, request.into_inner(), *timeout).await;
+        jobs.map(tonic::Response::new).map_err(|refusal| status_of(&refusal))
+    }
+
+    async fn settle(&self, request: tonic::Request<SettleRequest>) -> Answer<SettleResponse> {
+        let Self::Ask { session, .. } = self else { wrong_kind() };
+        let response = jobs::settle(session, request.into_inner()).await;
+        response.map(tonic::Response::new).map_err(|refusal| status_of(&refusal))
+    }
+}
+
+fn wrong_kind() -> ! {
+    unreachable!("the path decides the kind of a call")
 }
 
 fn status_of(refusal: &Refusal) -> Status {

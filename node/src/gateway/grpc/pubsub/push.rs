@@ -4,6 +4,7 @@ use broky_proto::error::{RETRY_KEY_REUSED_REASON, Refusal};
 use broky_proto::id::Sequence;
 use broky_proto::pubsub_v1::{PushRequest, PushResponse};
 use broky_proto::v1::{self, ErrorCode, OutcomeKind};
+use broky_ring::level::Level;
 use bytes::Bytes;
 use prost::Message as _;
 use tonic::Status;
@@ -31,27 +32,30 @@ pub(super) async fn push(
 }
 
 fn encode(session: &Session, request: PushRequest, trace: &[(String, Bytes)]) -> Result<Bytes, Refusal> {
-    let PushRequest { key, payload, retry_key, key_partition, headers, retain, ttl_ms } = request;
-    let mut message = v1::Message {
-        key: key.into(),
-        key_partition: key_partition.into(),
-        payload,
-        headers,
-        retain,
-        ttl_ms,
-        ..v1::Message::default()
-    };
+    let (mut message, retry_key) = message_of(request);
     let mut request = v1::PushRequest::default();
     if !retry_key.is_empty() {
         check_key(&retry_key)?;
         (request.producer_id, request.sequence) = numbers(session.user_name(), &retry_key, &message);
+        // The subjects of a table share these numbers while a node of 0.6.0 runs. With the epoch, a leader finds either form.
+        request.producer_epoch = session.subject_hash();
+        if request.producer_epoch != 0 && session.has_level(Level::PUBSUB) {
+            request.producer_id ^= u64::from(request.producer_epoch);
+        }
     }
     add_trace(&mut message, trace, session.topology().borrow().message_bytes_max as usize);
     request.messages.push(message);
     Ok(request.encode_to_vec().into())
 }
 
-fn check_key(retry_key: &str) -> Result<(), Refusal> {
+/// The message, and its retry key.
+pub(super) fn message_of(request: PushRequest) -> (v1::Message, String) {
+    let PushRequest { key, payload, retry_key, key_partition, headers, retain, ttl_ms } = request;
+    let (key, key_partition) = (key.into(), key_partition.into());
+    (v1::Message { key, key_partition, payload, headers, retain, ttl_ms, ..v1::Message::default() }, retry_key)
+}
+
+pub(super) fn check_key(retry_key: &str) -> Result<(), Refusal> {
     if retry_key.len() > RETRY_KEY_BYTES_MAX {
         let reason = format!("the retry_key has {} bytes; the limit is {RETRY_KEY_BYTES_MAX}", retry_key.len());
         return Err(Refusal::new(ErrorCode::LimitExceeded, reason));

@@ -1,4 +1,4 @@
-//! Encodes the batches of a subscription, and charges them to the memory of connections until they are sent.
+//! Charges the batches of a subscription to the memory of connections until they are sent.
 //!
 //! The deliveries of `Broker` share the blocks of the log, but a batch is a copy. Each gets a buffer of its own. tonic's encoder
 //! would keep the memory of the largest batch for the life of the stream.
@@ -8,8 +8,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use broky_proto::error::Refusal;
-use broky_proto::frame;
-use broky_proto::pubsub_v1::Batch;
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body, Frame};
@@ -44,8 +42,8 @@ impl Unsent {
         Self { session, batches: Some(batches), small, holders: Arc::default() }
     }
 
-    fn encode(&self, batch: &Batch) -> Result<Bytes, Refusal> {
-        let frame = self.small.fill_up(frame::encode(batch));
+    fn hold(&self, batch: Bytes) -> Result<Bytes, Refusal> {
+        let frame = self.small.fill_up(batch);
         let is_free = frame.len() <= FREE_BYTES && Arc::strong_count(&self.holders) == 1;
         let charge = if is_free { None } else { Some(self.session.charge_reader(frame.len())?) };
         Ok(Bytes::from_owner(Held { frame, _charge: charge, _holder: self.holders.clone() }))
@@ -67,7 +65,7 @@ impl Body for Unsent {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         let Some(batches) = &mut this.batches else { return Poll::Ready(None) };
-        let encoded = ready!(batches.poll_batch(cx)).and_then(|batch| this.encode(&batch));
+        let encoded = ready!(batches.poll_batch(cx)).and_then(|batch| this.hold(batch));
         Poll::Ready(Some(encoded.map(Frame::data).or_else(|refusal| this.end(&refusal))))
     }
 }

@@ -1,0 +1,131 @@
+//! `PubSub.PushBatch`: several messages with one retry key. The status is OK only when all of them are stored.
+//!
+//! The retry key names a producer, and the number of a batch is its epoch. So a late attempt cannot follow a newer batch, and a
+//! batch that was given up holds no later one back.
+
+use broky_proto::error::{RETRY_KEY_REUSED_REASON, Refusal};
+use broky_proto::id::Sequence;
+use broky_proto::pubsub_v1::{PushBatchRequest, PushResponse};
+use broky_proto::v1::{self, ErrorCode, Outcome, OutcomeKind};
+use bytes::Bytes;
+use tonic::{Code, Status};
+
+use super::push::{check_key, message_of};
+use super::status_of;
+use crate::gateway::batch::Batch;
+use crate::gateway::retry_key::Content;
+use crate::worker::{PushTurn, Session};
+
+const STORED_METADATA: &str = "broky-stored";
+
+pub(super) async fn push(
+    turn: &PushTurn,
+    request: PushBatchRequest,
+    trace: &[(String, Bytes)],
+) -> Result<PushResponse, Status> {
+    let has_key = !request.retry_key.is_empty();
+    let encoded = encode(turn.session(), request, trace).map_err(|refusal| status_of(&refusal))?;
+    let response = turn.push(encoded).await.map_err(|refusal| status_of(&refusal))?;
+    answer(&response.outcomes, has_key)
+}
+
+fn encode(session: &Session, request: PushBatchRequest, trace: &[(String, Bytes)]) -> Result<Bytes, Refusal> {
+    let PushBatchRequest { messages, retry_key, number } = request;
+    let malformed = |reason| Err(Refusal::new(ErrorCode::Malformed, reason));
+    check_key(&retry_key)?;
+    if messages.is_empty() {
+        return malformed("the batch has no message");
+    }
+    if messages.iter().any(|message| !message.retry_key.is_empty()) {
+        return malformed("give the retry_key to the batch, and none to its messages");
+    }
+    if number > 0 && retry_key.is_empty() {
+        return malformed("a number needs a retry_key");
+    }
+    let mut batch = Batch::new(session, trace.to_vec(), (!retry_key.is_empty()).then(|| Content::new(b"")));
+    messages.into_iter().for_each(|message| batch.add(message_of(message).0));
+    let numbered = |content: &Content| v1::PushRequest {
+        producer_id: producer_of(session.user_name(), session.subject_hash(), &retry_key),
+        producer_epoch: number,
+        sequence: Sequence::of_batch(number, content.fingerprint()).0,
+        ..v1::PushRequest::default()
+    };
+    let options = batch.content().map(numbered).unwrap_or_default();
+    Ok(batch.finish(&options))
+}
+
+/// All nodes must compute the same id, also during an upgrade. No HTTP header and no name of a user has a line end.
+fn producer_of(user: &str, subject: u32, retry_key: &str) -> u64 {
+    Content::new(format!("{user}\n{subject}\n{retry_key}").as_bytes()).producer()
+}
+
+/// A failure that a retry can mend comes first. So the last answer tells the outcome of each message.
+fn answer(outcomes: &[Outcome], has_key: bool) -> Result<PushResponse, Status> {
+    let failures = outcomes.iter().filter(|it| it.kind() != OutcomeKind::Committed);
+    let Some(failure) = failures.min_by_key(|it| (is_behind_another(it), !it.retry)) else {
+        return Ok(PushResponse { duplicate: outcomes.iter().all(|it| it.duplicate) });
+    };
+    let stored: String = outcomes.iter().flat_map(|it| std::iter::repeat_n(sign_of(it), it.count as usize)).collect();
+    let refusal = match failure.code() {
+        // A retry has all messages again. So only one with other content, or an outdated one, stays behind.
+        code if code == ErrorCode::SequenceTooLow || is_behind_another(failure) => {
+            Refusal::new(ErrorCode::SequenceTooLow, RETRY_KEY_REUSED_REASON)
+        }
+        code => Refusal::new(code, &failure.reason),
+    };
+    let status = status_of(&refusal);
+    let is_retry_unsafe = !has_key && status.code() == Code::Unavailable && stored.contains(['+', '?']);
+    let code =
+        if is_retry_unsafe || refusal.code == ErrorCode::SequenceForgotten { Code::Unknown } else { status.code() };
+    let count = stored.matches('+').count();
+    let text = format!("{refusal} (message {}); {count} of {} messages are stored", failure.first + 1, stored.len());
+    let mut metadata = status.metadata().clone();
+    stored.parse().into_iter().for_each(|stored| drop(metadata.insert(STORED_METADATA, stored)));
+    Err(Status::with_metadata(code, text, metadata))
+}
+
+fn is_behind_another(outcome: &Outcome) -> bool {
+    outcome.kind() == OutcomeKind::Rejected && outcome.code() == ErrorCode::OutOfSequence
+}
+
+fn sign_of(outcome: &Outcome) -> char {
+    match outcome.kind() {
+        OutcomeKind::Committed => '+',
+        OutcomeKind::Rejected => '-',
+        OutcomeKind::Unknown | OutcomeKind::Unspecified => '?',
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_of_a_batch_never_change() {
+        let mut content = Content::new(b"");
+        content.add_message(&v1::Message { key: "k".into(), payload: "p".into(), ..v1::Message::default() });
+        assert_eq!(
+            (producer_of("shop", 5, "run-17"), Sequence::of_batch(3, content.fingerprint()).0),
+            (0x1769_b8b4_19a0_9acb, 0xf200_0000_03ef_ec00)
+        );
+    }
+
+    #[test]
+    fn failure_names_its_first_cause_and_invites_only_a_safe_retry() {
+        let kinds = [
+            (OutcomeKind::Rejected, ErrorCode::Denied),
+            (OutcomeKind::Rejected, ErrorCode::OutOfSequence),
+            (OutcomeKind::Committed, ErrorCode::Unspecified),
+            (OutcomeKind::Unknown, ErrorCode::TimedOut),
+        ];
+        let outcome = |(first, (kind, code)): (u32, (OutcomeKind, ErrorCode))| {
+            let retry = code.is_retryable();
+            Outcome { first, count: 1, kind: kind.into(), code: code.into(), retry, ..Outcome::default() }
+        };
+        let outcomes: Vec<_> = (0..).zip(kinds).map(outcome).collect();
+        let [with_key, without] = [true, false].map(|has_key| answer(&outcomes, has_key).unwrap_err());
+        assert_eq!([with_key.code(), without.code()], [Code::Unavailable, Code::Unknown]);
+        assert_eq!(with_key.message(), "TIMED_OUT:  (message 4); 1 of 4 messages are stored");
+        assert_eq!(with_key.metadata().get(STORED_METADATA).unwrap(), "--+?");
+    }
+}
