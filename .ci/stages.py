@@ -169,7 +169,7 @@ TABLE = [
           needs=("build-release",), tools=("linux", "clients", "prometheus")),
     Stage("feeds", GATE, WAITS, "grpcurl, and the manual's gRPC programs in four languages through kills and freezes",
           f"scripts/check feeds --binary {BROKY}", needs=("build-release", "build-go", "clippy"),
-          tools=("linux", "clients", "languages", "grpcurl", "grpc-go", "grpc-java")),
+          tools=("linux", "clients", "languages", "grpcurl", "jq", "grpc-go", "grpc-java")),
     Stage("stubs", GATE, STRAINS, "batches, readers and workers in Python, Go and Java under broky chaos",
           f"scripts/check stubs --binary {BROKY} default", needs=("build-release", "build-go"), tools=STUBS_TOOLS),
     Stage("stubs-all", LONG, MEASURES, "the same with a limit for waits, and with gaps and crashes",

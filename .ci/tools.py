@@ -233,5 +233,6 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     "grpc-java": partial(debian, grpc_java_plugin="protobuf-compiler-grpc-java-plugin protobuf-compiler default-jdk-headless libgrpc-java"
                          " libnetty-java libperfmark-java libprotobuf-java"),
     "nats-go": lambda: None if Path("/usr/share/gocode/src/github.com/nats-io/nats.go").is_dir() else apt("golang-github-nats-io-go-nats-dev"),
+    "jq": partial(debian, jq="jq"),
     "curl": partial(debian, curl="curl"),
 }

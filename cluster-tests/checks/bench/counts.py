@@ -53,10 +53,10 @@ KEY = "b"  # of a single publisher
 COLUMNS = ("instructions", "tasks", "allocations", "clock readings", "system calls", "segments")
 # The first four columns, for x86-64. Other processors omit the instructions.
 RECORDED: dict[tuple[str, str, str], tuple[float, ...]] = {
-    ("1x1", "alone", "nodes"): (17_600, 3, 3.1, 12.3),
+    ("1x1", "alone", "nodes"): (17_500, 3, 3.1, 12.3),
     ("1x7", "alone", "nodes"): (25_700, 7, 6.1, 16.3),
-    ("3x1", "alone", "leader"): (38_700, 8, 12.2, 30),
-    ("3x1", "alone", "follower"): (13_000, 2, 6.2, 10),
+    ("3x1", "alone", "leader"): (37_800, 8, 12.2, 30),
+    ("3x1", "alone", "follower"): (12_800, 2, 6.2, 10),
 }
 ALLOCATOR = re.compile(r"mi_(malloc|zalloc|realloc)_aligned")
 TASK = re.compile(r"broky_node::threads::tasks::Tasks::run")

@@ -2,7 +2,7 @@
 
     scripts/check feeds [--binary target/release/broky] [--rust target/debug/examples/feed]
 
-The programs in Python and Java and the lines for grpcurl come from the page, as they are written. Needs grpcurl, Go, the Python package
+The programs in Python and Java and the lines for grpcurl come from the page, as they are written. Needs grpcurl, jq, Go, the Python package
 grpcio-tools, and Debian's gRPC for Go and Java.
 """
 
@@ -76,7 +76,10 @@ def check_grpcurl(binary: str) -> str:
         for _ in range(99):
             cluster.push(b"one chair", "orders.eu")
         cluster.wait_for("only messages", lambda: words(output.read_text()) == words(code_blocks(PAGE, "text")[0]) * 100)
-    return "one line pushes, and one prints only messages"
+        worker = code_blocks(PAGE, "sh")[2].replace("127.0.0.1:7400", cluster.clients[0])
+        cluster.wait_for("the shell runs a job", lambda: subprocess.check_output(["sh", "-ec", worker]).startswith(b"one chair\n"))
+        cluster.wait_for_group("shell", "the job is done", acked_messages=1)
+    return "one line pushes, one prints only messages, and four run a job"
 
 
 def check_value(binary: str, folder: Path) -> str:

@@ -75,7 +75,7 @@ def prepare_java(folder: Path) -> Commands:
     need_tool("javac", "default-jdk-headless")
     save_programs(folder, "java")
     lint = "javac -Xlint:all,-path,-classfile -Werror Feed.java Nodes.java"
-    script = f"{code_blocks(PAGE, 'sh')[2]}{lint}\nprintenv CLASSPATH"
+    script = f"{code_blocks(PAGE, 'sh')[3]}{lint}\nprintenv CLASSPATH"
     classes = subprocess.check_output(["bash", "-ec", script], cwd=folder, text=True).strip()
     # Many of these programs share a small machine.
     return verbs_of("java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx128m", "-Xshare:auto", "-cp", classes, "Feed")

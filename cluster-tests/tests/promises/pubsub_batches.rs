@@ -127,3 +127,34 @@ async fn partly_rejected_batch_names_its_stored_messages() {
     assert_eq!(node.metrics().await.get("broky_push_messages_total"), 11.0);
     node.stop().await;
 }
+
+#[tokio::test]
+async fn retry_never_calls_a_rejected_message_stored() {
+    let node = TestNode::start_with(1, |config| config.memory_bytes = 16 << 20);
+    let client = Client::of(&node).await;
+    let value = |partition: &str, bytes| PushRequest {
+        retain: true,
+        key_partition: partition.into(),
+        ..order("", vec![0; bytes])
+    };
+    let mut filled = 0;
+    while client.push(value(&format!("filler {filled}"), 200_000)).await.is_ok() {
+        filled += 1;
+    }
+    let mut first = batch("run", 1, 0..200);
+    first.messages[0] = value("0", 400_000);
+    let status = push(&client, first.clone()).await.unwrap_err();
+    assert_eq!((status.code(), stored(&status)), (Code::ResourceExhausted, &*format!("-{}", "+".repeat(199))));
+    for number in 0..filled {
+        client.push(value(&format!("filler {number}"), 0)).await.unwrap();
+    }
+    assert_fails(push(&client, first.clone()).await, Code::FailedPrecondition, "push those with - as a new batch");
+
+    // Only the vbucket of the rejected message forgets this batch.
+    for number in 2..20 {
+        push(&client, batch("run", number, 0..1)).await.unwrap();
+    }
+    let status = push(&client, first).await.unwrap_err();
+    assert_eq!((status.code(), &stored(&status)[..8]), (Code::Unknown, "?++++++?"));
+    node.stop().await;
+}

@@ -2,10 +2,12 @@
 //!
 //! The retry key names a producer, and the number of a batch is its epoch. So a late attempt cannot follow a newer batch, and a
 //! batch that was given up holds no later one back.
+//!
+//! A vbucket remembers only a few ranges of a producer's sequences. So the messages are numbered in the order of their vbuckets.
 
 use broky_proto::error::{RETRY_KEY_REUSED_REASON, Refusal};
-use broky_proto::id::Sequence;
-use broky_proto::pubsub_v1::{PushBatchRequest, PushResponse};
+use broky_proto::id::{Sequence, Token};
+use broky_proto::pubsub_v1::{PushBatchRequest, PushRequest, PushResponse};
 use broky_proto::v1::{self, ErrorCode, Outcome, OutcomeKind};
 use bytes::Bytes;
 use tonic::{Code, Status};
@@ -17,6 +19,9 @@ use crate::gateway::retry_key::Content;
 use crate::worker::{PushTurn, Session};
 
 const STORED_METADATA: &str = "broky-stored";
+const OVERTAKEN: &str =
+    "an earlier attempt has stored later messages of this partition: push those with - as a new batch";
+const UNPROVEN: &str = "the node no longer knows whether an earlier attempt has stored this message";
 
 pub(super) async fn push(
     turn: &PushTurn,
@@ -24,13 +29,22 @@ pub(super) async fn push(
     trace: &[(String, Bytes)],
 ) -> Result<PushResponse, Status> {
     let has_key = !request.retry_key.is_empty();
-    let encoded = encode(turn.session(), request, trace).map_err(|refusal| status_of(&refusal))?;
+    let (encoded, places) = encode(turn.session(), request, trace).map_err(|refusal| status_of(&refusal))?;
     let response = turn.push(encoded).await.map_err(|refusal| status_of(&refusal))?;
-    answer(&response.outcomes, has_key)
+    let mut unproven = Outcome { reason: UNPROVEN.to_owned(), ..Outcome::default() };
+    unproven.set_code(ErrorCode::SequenceForgotten);
+    let mut outcomes: Vec<_> = places.into_iter().zip(outcomes_of(&response, &unproven)).collect();
+    outcomes.sort_unstable_by_key(|(place, _)| *place);
+    answer(&Vec::from_iter(outcomes.into_iter().map(|(_, outcome)| outcome)), has_key)
 }
 
-fn encode(session: &Session, request: PushBatchRequest, trace: &[(String, Bytes)]) -> Result<Bytes, Refusal> {
-    let PushBatchRequest { messages, retry_key, number } = request;
+/// The encoded request, and the place that each of its messages has in the batch.
+fn encode(
+    session: &Session,
+    request: PushBatchRequest,
+    trace: &[(String, Bytes)],
+) -> Result<(Bytes, Vec<usize>), Refusal> {
+    let PushBatchRequest { mut messages, retry_key, number } = request;
     let malformed = |reason| Err(Refusal::new(ErrorCode::Malformed, reason));
     check_key(&retry_key)?;
     if messages.is_empty() {
@@ -43,15 +57,23 @@ fn encode(session: &Session, request: PushBatchRequest, trace: &[(String, Bytes)
         return malformed("a number needs a retry_key");
     }
     let mut batch = Batch::new(session, trace.to_vec(), (!retry_key.is_empty()).then(|| Content::new(b"")));
-    messages.into_iter().for_each(|message| batch.add(message_of(message).0));
+    let vbuckets = session.vbuckets();
+    let vbucket_of = |it: &PushRequest| vbuckets.vbucket_of(Token::of(it.key_partition.as_bytes(), it.key.as_bytes()));
+    let mut order: Vec<_> = messages.iter().map(vbucket_of).zip(0_usize..).collect();
+    order.sort_unstable();
+    let places = Vec::from_iter(order.into_iter().map(|(_, place)| place));
+    for place in &places {
+        batch.add(message_of(messages.get_mut(*place).map(std::mem::take).unwrap_or_default()).0);
+    }
     let numbered = |content: &Content| v1::PushRequest {
         producer_id: producer_of(session.user_name(), session.subject_hash(), &retry_key),
         producer_epoch: number,
+        want_positions: true,
         sequence: Sequence::of_batch(number, content.fingerprint()).0,
         ..v1::PushRequest::default()
     };
     let options = batch.content().map(numbered).unwrap_or_default();
-    Ok(batch.finish(&options))
+    Ok((batch.finish(&options), places))
 }
 
 /// All nodes must compute the same id, also during an upgrade. No HTTP header and no name of a user has a line end.
@@ -59,14 +81,28 @@ fn producer_of(user: &str, subject: u32, retry_key: &str) -> u64 {
     Content::new(format!("{user}\n{subject}\n{retry_key}").as_bytes()).producer()
 }
 
+/// The outcome of each message. A duplicate without a position is only an old sequence, which may have been rejected.
+fn outcomes_of<'a>(response: &'a v1::PushResponse, unproven: &'a Outcome) -> impl Iterator<Item = &'a Outcome> {
+    let v1::PushResponse { outcomes, positions, .. } = response;
+    let has_position = |index: u32| {
+        let next = positions.get(positions.partition_point(|it| it.first + it.count <= index));
+        next.is_some_and(|it| it.first <= index)
+    };
+    let each = outcomes.iter().flat_map(|outcome| std::iter::repeat_n(outcome, outcome.count as usize));
+    (0..).zip(each).map(move |(index, it)| if it.duplicate && !has_position(index) { unproven } else { it })
+}
+
 /// A failure that a retry can mend comes first. So the last answer tells the outcome of each message.
-fn answer(outcomes: &[Outcome], has_key: bool) -> Result<PushResponse, Status> {
-    let failures = outcomes.iter().filter(|it| it.kind() != OutcomeKind::Committed);
-    let Some(failure) = failures.min_by_key(|it| (is_behind_another(it), !it.retry)) else {
+fn answer(outcomes: &[&Outcome], has_key: bool) -> Result<PushResponse, Status> {
+    let failures = (1..).zip(outcomes).filter(|(_, it)| it.kind() != OutcomeKind::Committed);
+    let Some((number, failure)) = failures.min_by_key(|(_, it)| (is_behind_another(it), !it.retry)) else {
         return Ok(PushResponse { duplicate: outcomes.iter().all(|it| it.duplicate) });
     };
-    let stored: String = outcomes.iter().flat_map(|it| std::iter::repeat_n(sign_of(it), it.count as usize)).collect();
+    let stored: String = outcomes.iter().map(|it| sign_of(it)).collect();
     let refusal = match failure.code() {
+        ErrorCode::SequenceTooLow if outcomes.iter().any(|it| it.duplicate) => {
+            Refusal::new(ErrorCode::SequenceTooLow, OVERTAKEN)
+        }
         // A retry has all messages again. So only one with other content, or an outdated one, stays behind.
         code if code == ErrorCode::SequenceTooLow || is_behind_another(failure) => {
             Refusal::new(ErrorCode::SequenceTooLow, RETRY_KEY_REUSED_REASON)
@@ -78,7 +114,7 @@ fn answer(outcomes: &[Outcome], has_key: bool) -> Result<PushResponse, Status> {
     let code =
         if is_retry_unsafe || refusal.code == ErrorCode::SequenceForgotten { Code::Unknown } else { status.code() };
     let count = stored.matches('+').count();
-    let text = format!("{refusal} (message {}); {count} of {} messages are stored", failure.first + 1, stored.len());
+    let text = format!("{refusal} (message {number}); {count} of {} messages are stored", stored.len());
     let mut metadata = status.metadata().clone();
     stored.parse().into_iter().for_each(|stored| drop(metadata.insert(STORED_METADATA, stored)));
     Err(Status::with_metadata(code, text, metadata))
@@ -123,7 +159,7 @@ mod tests {
             Outcome { first, count: 1, kind: kind.into(), code: code.into(), retry, ..Outcome::default() }
         };
         let outcomes: Vec<_> = (0..).zip(kinds).map(outcome).collect();
-        let [with_key, without] = [true, false].map(|has_key| answer(&outcomes, has_key).unwrap_err());
+        let [with_key, without] = [true, false].map(|has_key| answer(&Vec::from_iter(&outcomes), has_key).unwrap_err());
         assert_eq!([with_key.code(), without.code()], [Code::Unavailable, Code::Unknown]);
         assert_eq!(with_key.message(), "TIMED_OUT:  (message 4); 1 of 4 messages are stored");
         assert_eq!(with_key.metadata().get(STORED_METADATA).unwrap(), "--+?");
