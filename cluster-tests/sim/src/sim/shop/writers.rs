@@ -15,7 +15,7 @@ use super::{JOBS, PATIENCE, Shop, Target, VALUES};
 use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
 
-/// The hash of a signed token's subject.
+/// The epoch of a retry key is the hash of a signed token's subject.
 const SUBJECT: u32 = 1 << 20;
 
 pub(super) struct Writer {
@@ -98,9 +98,7 @@ impl World {
         let number = usize::try_from(self.worker_mut(to.0).next()).unwrap();
         let this = &mut self.shop.writers[at];
         if Sequence(this.request.sequence).is_retry_key() {
-            // As during an upgrade, the attempts have both forms of a subject's retry key.
             this.request.producer_epoch = SUBJECT;
-            this.request.producer_id ^= u64::from(SUBJECT);
         } else {
             this.request.producer_epoch += 1;
         }
