@@ -4,7 +4,6 @@
 
 - `sh` blocks are typed as they are into one interactive bash on a terminal of its own. Every command must succeed.
 - `text` blocks are output of the block before them: these lines must appear, in this order. `...` is any text.
-- `js` blocks must be lines of an example program, in their order. Other checks compile and run those.
 - `python` blocks run in that bash, with the package of the wheel (scripts/build-wheel).
 
 Nothing is compiled here. A stand-in for `cargo` takes `build --release` as done, lets `run --release -- ..` start the given
@@ -26,7 +25,6 @@ from checks.manual.blocks import Block, BlockError, Shell, blocks_of, check_outp
 from checks.script import ROOT, need_wheel, new_parser, unpack_wheel
 
 PORTS = [7400 + 10 * node + kind for node in range(3) for kind in range(3)]
-EXAMPLES = {"js": "examples/worker.mjs"}
 # The demo pushes two million lines. Everything else takes seconds.
 BLOCK_SECONDS = 300
 CARGO = """#!/bin/sh
@@ -55,14 +53,6 @@ def prepare(folder: Path, binary: Path) -> Path:
     return copy
 
 
-def check_excerpt(text: str, example: str) -> None:
-    """Fails unless the example has these lines in this order."""
-    rest = (line.strip() for line in (ROOT / example).read_text().splitlines())
-    for line in text.splitlines():
-        if line.strip() not in rest:
-            raise BlockError(f"{example} does not continue with {line!r}")
-
-
 def check(blocks: list[Block], shell: Shell) -> None:
     """Tries all blocks in order."""
     output = ""
@@ -76,8 +66,6 @@ def check(blocks: list[Block], shell: Shell) -> None:
                     raise BlockError(f"a command failed:\n{output}")
             elif block.language == "text":
                 check_output(block.text, output)
-            elif block.language in EXAMPLES:
-                check_excerpt(block.text, EXAMPLES[block.language])
             else:
                 raise BlockError(f"no check is known for {block.language!r}")
         except (BlockError, AssertionError) as error:
