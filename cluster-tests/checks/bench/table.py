@@ -243,7 +243,8 @@ def medians(runs: list[Figures]) -> Figures:
 
 def text_of(lines: list[Line], options: Namespace) -> str:
     host = machine()
-    versions = ", ".join(version_of(program) for program in (options.binary, options.nats_server, options.valkey_server))
+    programs = {"broky": options.binary, "nats-server": options.nats_server, "Valkey": options.valkey_server}
+    versions = ", ".join(version_of(program).replace("version", name) for name, program in programs.items())
     return f"{table(HEAD, (line.cells() for line in lines))}\n\n*{versions}; {host['cores']} cores of {host['cpu']}.*"
 
 
