@@ -20,13 +20,14 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
-from checks.nodes import FOUR_WORKERS, Cluster, Node, get, new_user, request, wait_for, wait_for_value
+from checks.nodes import FOUR_WORKERS, Cluster, Node, get, new_user, post, request, wait_for, wait_for_value
 from checks.script import beside, code_blocks, need_tool, new_parser, parts_of, side_by_side
 from checks.traffic import Counts, Producer, Reader, count_next, start_client
 from checks.web.browser import Browser, need_chromium
@@ -310,6 +311,21 @@ def site(binary: str, users: str = "") -> Iterator[tuple[Cluster, Nginx, Page]]:
         assert not thrown, thrown
 
 
+def check_abandoned_attempt(binary: str) -> str:
+    """The first request stands for an attempt whose retry another node has stored."""
+    with Cluster(binary, *FOUR_WORKERS, "--replicas", "1", "--min-isr", "1") as cluster, ThreadPoolExecutor(1) as pool:
+        node, _, leader = cluster.nodes
+        key = next(key for key in range(1000) if node.report(f"/explain?key={key}")["leader"] == leader.name)
+        leader.kill()
+        path = f"/v1/push/{key}?producer=7&sequence="
+        pool.submit(post, node.address, f"{path}1", b"")
+        # The node holds a push for 1.5 s while its vbucket has no leader.
+        time.sleep(0.5)
+        status, answer = post(node.address, f"{path}2", b"")
+        assert status == 200 or answer["retry"], answer
+    return "the failure of an abandoned attempt does not end its producer"
+
+
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--screenshots", type=Path)
@@ -331,4 +347,4 @@ def main() -> None:
             check_example(cluster, nginx, page, arguments.screenshots)
         return "origins, forged events, the largest body, the manual's script and the example"
 
-    side_by_side(parts_of((kills, pages)))
+    side_by_side({**parts_of((kills, pages)), "abandoned": partial(check_abandoned_attempt, arguments.binary)})

@@ -158,45 +158,49 @@ pub(super) async fn push(
     messages: impl FnOnce(Bytes, &mut Batch) -> Result<(), Refusal> + Send + 'static,
     repeats: Repeats,
 ) -> Result<PushResponse, Refusal> {
-    let reader = session.clone();
-    let trace = trace_of(headers);
-    let producer = match repeats {
-        Repeats::BySequence { producer, .. } => Some(ProducerId(producer)),
-        Repeats::Unrecognised | Repeats::ByKey(_) => None,
-    };
-
-    // The session polls this future only when the user's rate limit allows a request.
-    let request = async move {
-        let body = read_body(&reader, body, too_large).await?;
-        let content = if let Repeats::ByKey(key) = &repeats { Some(Content::new(key.as_bytes())) } else { None };
-        let mut batch = Batch::new(&reader, trace, content);
-        // The body counts for the batch during the next wait.
-        messages(body.clone(), &mut batch)?;
-        if batch.has_terms() {
-            reader.check_upgraded().await?;
+    let turn = session.push_turn().await;
+    let body = read_body(session, body, too_large).await?;
+    let content = if let Repeats::ByKey(key) = &repeats { Some(Content::new(key.as_bytes())) } else { None };
+    let mut batch = Batch::new(session, trace_of(headers), content);
+    // The body counts for the batch during the next wait.
+    messages(body.clone(), &mut batch)?;
+    if batch.has_terms() {
+        session.check_upgraded().await?;
+    }
+    drop(body);
+    let (producer_id, sequence) = repeats.numbers(&batch, session);
+    let request = batch.finish(&PushRequest { producer_id, sequence, want_positions: true, ..PushRequest::default() });
+    let Repeats::BySequence { producer, .. } = repeats else { return turn.push(request).await };
+    let request = session.counted(request);
+    let attempt = async || {
+        let response = turn.push(request.clone()).await?;
+        if response.outcomes.iter().any(|it| it.kind() != OutcomeKind::Committed) {
+            session.forget_failures(ProducerId(producer)).await;
         }
-        let (producer_id, sequence) = repeats.numbers(&batch, &reader);
-        Ok(batch.finish(&PushRequest { producer_id, sequence, want_positions: true, ..PushRequest::default() }))
+        Ok::<_, Refusal>(response)
     };
-    let Some(mut response) = session.push_one(Box::pin(stream::once(request))).await? else {
-        unreachable!("the stream had a request")
-    };
-    if let Some(producer) = producer.filter(|_| response.outcomes.iter().any(|it| it.kind() != OutcomeKind::Committed))
-    {
-        session.forget_failures(producer);
+    let mut response = attempt().await?;
+    // This node may have held it back behind an abandoned attempt, whose retry another node has stored.
+    if is_blocked(&response.outcomes) {
+        response = attempt().await?;
+    }
+    if is_blocked(&response.outcomes) {
         explain_blocked(&mut response.outcomes);
     }
     Ok(response)
 }
 
-/// When a request has failed only behind an earlier request, its own retry cannot help.
+/// Whether a request has failed only behind an earlier request.
+fn is_blocked(outcomes: &[Outcome]) -> bool {
+    outcomes.iter().any(|it| it.retry) && outcomes.iter().all(|it| !it.retry || it.code() == ErrorCode::OutOfSequence)
+}
+
+/// The retry of such a request cannot help.
 fn explain_blocked(outcomes: &mut [Outcome]) {
-    if outcomes.iter().all(|it| !it.retry || it.code() == ErrorCode::OutOfSequence) {
-        for outcome in outcomes.iter_mut().filter(|it| it.retry && it.kind() == OutcomeKind::Rejected) {
-            outcome.retry = false;
-            outcome.cause = EARLIER_REJECTED.to_owned();
-            outcome.reason = EARLIER_REJECTED_REASON.to_owned();
-        }
+    for outcome in outcomes.iter_mut().filter(|it| it.retry && it.kind() == OutcomeKind::Rejected) {
+        outcome.retry = false;
+        outcome.cause = EARLIER_REJECTED.to_owned();
+        outcome.reason = EARLIER_REJECTED_REASON.to_owned();
     }
 }
 
