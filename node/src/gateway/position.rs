@@ -196,7 +196,7 @@ fn with_suffixes<'a>(
     Some(offsets)
 }
 
-/// An id without what a text file adds: a byte order mark, and white space.
+/// An id without the byte order mark and the white space of a text file.
 pub(super) fn trimmed(id: &[u8]) -> &[u8] {
     id.strip_prefix("\u{feff}".as_bytes()).unwrap_or(id).trim_ascii()
 }

@@ -1,4 +1,4 @@
-//! What the protocols share for a worker that takes and settles jobs in single calls.
+//! The ids, names and receipts of workers that take and settle jobs in single calls. HTTP and `PubSub` share them.
 
 use broky_net::tls::sha256;
 use broky_proto::error::Refusal;

@@ -3,14 +3,12 @@
 
 use std::time::Duration;
 
-use crate::chaos::{Arena, OWN_CORES, Scenario, Verdict, lighten, without_gaps};
+use crate::chaos::{Arena, Scenario, Verdict, without_gaps};
 use crate::check::Report;
 use crate::error::HarnessError;
 use crate::percentile::percentile;
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// A few time slices of the kernel's scheduler.
-const SHARED_CORE_WAIT: Duration = Duration::from_millis(20);
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "kill",
@@ -30,20 +28,14 @@ pub(super) const OF_FIVE: Scenario = Scenario {
     setup: |setup| {
         (SCENARIO.setup)(setup);
         setup.cluster.nodes = 5;
-        // The node that returns copies as fast as it can. On shared cores, that delays every other process.
-        setup.idle_cores_min = OWN_CORES;
-        setup.judge = |report, verdict| judge_five(report, verdict, Duration::ZERO);
-    },
-    ..SCENARIO
-};
-
-pub(super) const OF_FIVE_LIGHT: Scenario = Scenario {
-    name: "kill-five-light",
-    about: "the same with 1,000 messages a second; its time limits also apply on few cores",
-    setup: |setup| {
-        (OF_FIVE.setup)(setup);
-        lighten(setup);
-        setup.judge = |report, verdict| judge_five(report, verdict, SHARED_CORE_WAIT);
+        setup.judge = |report, verdict| {
+            judge(report, verdict);
+            // Killing a node must not interrupt pushes to vbuckets that have no copy there. But pushes pause briefly
+            // even without a fault. So allow twice the 99th percentile of those ordinary pauses.
+            let noise = percentile(report.interruptions.after("no fault"), 99);
+            let others = report.interruptions.after("kill of another node");
+            verdict.bound("interruption, no copy on the killed node", others, 99, noise * 2);
+        };
     },
     ..SCENARIO
 };
@@ -76,13 +68,4 @@ fn judge(report: &Report, verdict: &mut Verdict) {
     // The removal of a follower waits for the raft group, as the choice of a leader does. So either median can be the higher one.
     verdict.bound("interruption, followed by the killed node", followed, 50, Duration::from_millis(300));
     verdict.bound("interruption, followed by the killed node", followed, 99, Duration::from_millis(1_500));
-}
-
-/// Killing a node must not interrupt pushes to vbuckets that have no copy there. But pushes pause briefly even without a fault. So
-/// allow twice the 99th percentile of those ordinary pauses, and at least `least`.
-fn judge_five(report: &Report, verdict: &mut Verdict, least: Duration) {
-    judge(report, verdict);
-    let noise = percentile(report.interruptions.after("no fault"), 99);
-    let others = report.interruptions.after("kill of another node");
-    verdict.bound("interruption, no copy on the killed node", others, 99, least.max(noise * 2));
 }

@@ -43,7 +43,6 @@ use super::Scenario;
 pub const SCENARIOS: &[Scenario] = &[
     kill::SCENARIO,
     kill::OF_FIVE,
-    kill::OF_FIVE_LIGHT,
     bounce::SCENARIO,
     between::SCENARIO,
     pause::SCENARIO,

@@ -180,7 +180,7 @@ pub(super) async fn push(
         Ok::<_, Refusal>(response)
     };
     let mut response = attempt().await?;
-    // This node may have held it back behind an abandoned attempt, whose retry another node has stored.
+    // The request may have failed only behind an abandoned attempt. Another node can have stored the retry of that attempt.
     if is_blocked(&response.outcomes) {
         response = attempt().await?;
     }
