@@ -50,7 +50,7 @@ pub struct Message {
     /// An encoded `Restored`, for a job or a value from a backup.
     #[prost(bytes = "bytes", tag = "22")]
     pub restored: ::prost::bytes::Bytes,
-    /// With `retain`: when the values are full, the leader may remove this one, oldest first. Older nodes ignore this field.
+    /// With `retain`: when the values are full, the leader may remove this one, oldest first.
     #[prost(bool, tag = "24")]
     pub evictable: bool,
     /// CRC-32 (IEEE) of key_partition, key and payload, concatenated.
@@ -124,7 +124,7 @@ pub struct PushRequest {
     pub producer_epoch: u32,
     /// On `PushStream`: the client does not wait for the response. When all messages are stored, the node keeps the response
     /// for up to 100 ms, and answers several such requests at once: see `PushResponse.repeats`. A failure, or any request
-    /// without this flag, ends the wait. That request may be empty. Nodes before 0.5.0 answer at once.
+    /// without this flag, ends the wait. That request may be empty.
     #[prost(bool, tag = "7")]
     pub silent: bool,
 }
@@ -242,7 +242,7 @@ pub struct Open {
     #[prost(message, repeated, tag = "8")]
     pub until: ::prost::alloc::vec::Vec<Cursor>,
     /// The subscription begins only when the node has every message that was acknowledged before this request. A node that
-    /// cannot confirm that refuses the subscription. `Latest.all_keys` implies this flag. Older nodes ignore it.
+    /// cannot confirm that refuses the subscription. `Latest.all_keys` implies this flag.
     #[prost(bool, tag = "9")]
     pub current: bool,
     /// Turns `current` off. The node then answers from any in-sync copy, also when it is cut off.
@@ -400,7 +400,7 @@ pub struct Confirmed {
     /// Whether the node accepts `SubscribeRequest.progress`.
     #[prost(bool, tag = "5")]
     pub wants_progress: bool,
-    /// Whether the node knows `Start.latest`. Older nodes start with the next message instead.
+    /// Whether the node knows `Start.latest`. If not, it starts with the next message.
     #[prost(bool, tag = "6")]
     pub knows_latest: bool,
     /// Whether the node knows `Resume.packed`.
@@ -439,7 +439,7 @@ pub struct RespondersRequest {
     /// The time since its push began. A subscription that has ended in this time may still reply.
     #[prost(uint32, tag = "3")]
     pub age_ms: u32,
-    /// Only groups count. Older nodes ignore this field.
+    /// Only groups count.
     #[prost(bool, tag = "4")]
     pub groups_only: bool,
 }
@@ -535,18 +535,18 @@ pub struct Join {
     #[prost(bool, tag = "14")]
     pub takes_recalls: bool,
     /// If the group does not exist, it is created as a *queue*: its only pattern is its name, it rejects jobs when it is full, and
-    /// it retries a job 19 times within about eight hours. Stated patterns and options replace these. Older nodes ignore this field.
+    /// it retries a job 19 times within about eight hours. Stated patterns and options replace these.
     #[prost(bool, tag = "15")]
     pub is_queue: bool,
     /// Nodes set this field, and ignore the value of a client.
     #[prost(message, optional, tag = "16")]
     pub subscription: ::core::option::Option<SharedSubscription>,
     /// The member gets its jobs from JOBS_ACTION_TAKE, with its `member_id`. This call only shows that the member lives, and has
-    /// no credit. Older nodes refuse it.
+    /// no credit. A node that lacks this field refuses the call.
     #[prost(bool, tag = "17")]
     pub is_taker: bool,
 }
-/// The shared subscription of an MQTT session, for which a node joins a group. Older nodes ignore it.
+/// The shared subscription of an MQTT session, for which a node joins a group.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SharedSubscription {
     /// Identifies the session.
@@ -631,7 +631,7 @@ pub struct JobsRequest {
     /// `JobsResponse.next` of the previous page.
     #[prost(message, optional, tag = "10")]
     pub from: ::core::option::Option<MessagePlace>,
-    /// For a list: omit the jobs before these positions, and request `JobsResponse.positions`. Older nodes ignore both fields.
+    /// For a list: omit the jobs before these positions, and request `JobsResponse.positions`.
     #[prost(message, repeated, tag = "16")]
     pub since: ::prost::alloc::vec::Vec<Cursor>,
     #[prost(bool, tag = "17")]
@@ -657,7 +657,7 @@ pub struct JobsRequest {
     pub sequence: u64,
     #[prost(bool, tag = "22")]
     pub is_queue: bool,
-    /// For a take or a settlement: the caller, as in `Join`. 0: it has no identity. Older nodes ignore these three fields.
+    /// For a take or a settlement: the caller, as in `Join`. 0: it has no identity.
     /// With an identity, `sequence` makes the retry of a take safe: raise it after each response with jobs. A settlement with
     /// `sequence` also extends the jobs of that response, which may still be on its way.
     #[prost(fixed64, tag = "23")]
@@ -717,7 +717,7 @@ pub struct JobResult {
     /// For people: the cause of a rejection, or a warning.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
-    /// For a schedule: its next due times, in Unix milliseconds. Older nodes send none.
+    /// For a schedule: its next due times, in Unix milliseconds.
     #[prost(uint64, repeated, tag = "5")]
     pub next_due_ms: ::prost::alloc::vec::Vec<u64>,
 }
@@ -768,7 +768,7 @@ pub struct Job {
     /// The cause of the latest failure: the member's error, or the group's own text.
     #[prost(string, tag = "5")]
     pub error: ::prost::alloc::string::String,
-    /// For a delayed job: the rest of its delay.
+    /// For a scheduled job: the rest of its delay.
     #[prost(uint64, tag = "6")]
     pub due_in_ms: u64,
     /// Whether that delay is the one from the push.
@@ -797,7 +797,7 @@ pub struct Job {
     /// Whether a running job is replaced or cancelled, and so is not retried.
     #[prost(bool, tag = "15")]
     pub is_replaced: bool,
-    /// With `error`: the name of the member, and the time in Unix milliseconds. Older nodes send neither.
+    /// With `error`: the name of the member, and the time in Unix milliseconds.
     #[prost(string, tag = "16")]
     pub failed_by: ::prost::alloc::string::String,
     #[prost(uint64, tag = "17")]
@@ -827,7 +827,7 @@ pub struct JobsResponse {
     /// Before it made this list, the group had read all its jobs below these positions.
     #[prost(message, repeated, tag = "16")]
     pub positions: ::prost::alloc::vec::Vec<Cursor>,
-    /// After a list: the room for jobs from a backup, which may exceed the backlog's limit. Older nodes send 0.
+    /// After a list: the room for jobs from a backup, which may exceed the backlog's limit.
     #[prost(uint64, tag = "17")]
     pub restore_bytes: u64,
     /// One for each new job, or one for a cancellation.
@@ -934,7 +934,7 @@ pub struct ConsumeResponse {
     /// At least once a second.
     #[prost(message, optional, tag = "5")]
     pub heartbeat: ::core::option::Option<Heartbeat>,
-    /// In the first response, after each update, and in the response to a change. Older nodes omit it.
+    /// In the first response, after each update, and in the response to a change.
     #[prost(message, optional, tag = "8")]
     pub definition: ::core::option::Option<GroupDefinition>,
     /// In the response to a change: a remark for people, such as that a seek reaches beyond the oldest message.
@@ -967,7 +967,7 @@ pub struct Joined {
     #[prost(bytes = "bytes", tag = "2")]
     pub cluster_id: ::prost::bytes::Bytes,
     /// The lineage of the group's vbucket plus `GroupDefinition.seeks`, modulo 2^64. When the lineage changes, the group may
-    /// have lost its position. Older nodes omit it.
+    /// have lost its position.
     #[prost(uint64, optional, tag = "3")]
     pub lineage: ::core::option::Option<u64>,
     /// Whether the coordinator has accepted `Join.takes_recalls`.
@@ -1380,7 +1380,7 @@ pub enum JobsAction {
     Settle = 2,
     /// Lists up to `max` selected jobs, by vbucket and offset.
     List = 3,
-    /// Lets the selected dead and delayed jobs run now. A dead job gets all its attempts again.
+    /// Lets the selected dead and scheduled jobs run now. A dead job gets all its attempts again.
     Retry = 4,
     /// Deletes the selected jobs, except those that a worker has begun.
     Delete = 5,
@@ -1653,6 +1653,7 @@ pub mod broker_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
