@@ -19,7 +19,7 @@ const COLUMNS = [
   ["Name", (it) => text(it.name || "-"), "name"],
   ["User", userLink, "text"],
   ["Address", (it) => it.address ?? "", "text address"],
-  ["Protocol", (it) => it.protocol ?? ""],
+  ["Protocol", (it) => it.protocol === "plain" ? "broky client" : it.protocol ?? ""],
   ["Node", (it) => it.node],
   ["Age", (it) => age(it.age_seconds).replace(" ", "\u00a0")],
   ["Pushed/s", (it) => count(it.pushed_messages_per_second)],

@@ -47,7 +47,7 @@ function showNodes(nodes, colors, overview, before) {
     ["Pushed/s", rate("pushed_messages")],
     ["Delivered/s", rate("delivered_messages")],
     ["Push p99", delay("push_p99_seconds")],
-    ["Longest turn", delay("longest_turn_seconds")],
+    ["Longest stall", delay("longest_turn_seconds")],
     ["Clients", reported((report) => report.connections)],
     ["Oldest message", stored((it) => it.oldest_message_seconds === null ? "none" : age(it.oldest_message_seconds))],
     ["Memory", reported((report) => bytesOf(report.memory_used_bytes, report.memory_max_bytes))],
