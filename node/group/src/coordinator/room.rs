@@ -246,7 +246,7 @@ impl Share {
                 let in_share = limit.saturating_sub(group.backlog_bytes());
                 free_bytes = free_bytes.min(all.divide_share(&site.name, is_rival, in_share));
             }
-            let has_moved = all.update(&site.name, group.backlog_bytes(), free_bytes, arrived_bytes);
+            let has_moved = all.update(now, &site.name, group.backlog_bytes(), free_bytes, arrived_bytes);
             before.is_none() || has_moved || has_changed
         });
         cx.out.extend(is_due.then_some(Action::RequestRound));

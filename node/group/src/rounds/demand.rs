@@ -1,8 +1,8 @@
 //! The needs of a group at other nodes: room for its records at its replicas, and with `reject` a gate at each leader.
 //!
 //! **Allowances.** A round grants each node an equal part of the backlog's free bytes. Admitted messages take some time to
-//! reach the coordinator, and it would grant their room again meanwhile. So they count as a *debt* until they arrive. Some
-//! never arrive, for example when their leader dies, so the debt also fades with time.
+//! reach the coordinator, and it would grant their room again meanwhile. So they count as a [debt](super::debt) until they
+//! arrive.
 //!
 //! **Room.** The groups of a node share a third of its memory. A group may grow while that share has room at each of its
 //! replicas. When the share is used up, small groups may still grow to an equal part of it, until the groups use 45 % of the
@@ -10,18 +10,16 @@
 //! A group in a [user's share](super::share) has the room that this share leaves at each replica instead.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use broky_proto::id::{Epoch, NodeId, UserId, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_records::NodeRoom;
 use bytes::Bytes;
 
+use super::debt::Debt;
 use super::{Answer, Grant, LEASE, Round};
 use crate::options::{BACKLOG_BYTES_MIN, GroupName};
 
-/// In this time, a debt fades to half.
-const DEBT_HALF_LIFE: Duration = Duration::from_millis(500);
 /// A round is due at the latest when a backlog has changed by this many bytes.
 const STEP_BYTES: usize = 1 << 20;
 /// When the nodes lack room, a group with members may still hold this many bytes, to pass bursts on.
@@ -46,10 +44,7 @@ struct Demand {
     /// The coordinator's node, and the part of the backlog that only this node holds so far.
     unsaved: Option<(NodeId, usize)>,
     free_bytes: usize,
-    /// Bytes that nodes have admitted, less those that have arrived. Messages can arrive before their node reports them.
-    debt_bytes: f64,
-    /// The time of the latest round.
-    faded_at: Option<Timestamp>,
+    debt: Debt,
     /// By how many bytes the backlog has changed since the last request for a round.
     moved_bytes: usize,
     nodes: usize,
@@ -92,17 +87,6 @@ pub(crate) fn working_bytes(room: &NodeRoom) -> usize {
     (room.share_bytes / 8 / room.backlogs.max(1)).min(WORKING_BYTES)
 }
 
-impl Demand {
-    /// The allowance for one of `nodes` nodes.
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
-    fn allowance(&mut self, now: Timestamp, nodes: usize) -> u64 {
-        let passed = now.since(self.faded_at.replace(now).unwrap_or(now));
-        self.debt_bytes *= 0.5_f64.powf(passed.div_duration_f64(DEBT_HALF_LIFE));
-        self.nodes = nodes.max(1);
-        (self.free_bytes as u64).saturating_sub(self.debt_bytes as u64).div_ceil(self.nodes as u64)
-    }
-}
-
 impl Demands {
     /// Whether no round is needed.
     #[must_use]
@@ -110,14 +94,16 @@ impl Demands {
         self.open.is_empty() && self.closed.is_empty()
     }
 
-    /// The next round for one of `nodes` nodes. Also returns whether a debt has reduced an allowance by much.
+    /// The next round for one of `nodes` nodes. Also returns whether a debt has closed a gate.
     pub fn round(&mut self, now: Timestamp, nodes: usize) -> (Round, bool) {
         self.closed.retain(|_, (_, since)| now.since(*since.get_or_insert(now)) < LEASE);
         let mut has_debt = false;
         let grant = |(name, demand): (&GroupName, &mut Demand)| {
-            let bytes = demand.allowance(now, nodes);
+            demand.nodes = nodes.max(1);
+            let room_bytes = demand.debt.room_bytes(demand.free_bytes);
+            let bytes = room_bytes.div_ceil(demand.nodes) as u64;
             let Rejects { patterns, key_partitions, message_bytes_max, cure } = demand.rejects.as_ref()?;
-            has_debt |= demand.free_bytes > 0 && demand.debt_bytes > demand.free_bytes as f64 / 2.0;
+            has_debt |= demand.free_bytes > 0 && room_bytes == 0;
             let [patterns, key_partitions] = [patterns, key_partitions].map(|list| list.iter().map(|it| it.to_vec()));
             Some(Grant {
                 group: name.to_string(),
@@ -142,7 +128,8 @@ impl Demands {
             self.rivals.clone_from(&answer.rivals);
         }
         for (name, demand) in &mut self.open {
-            demand.debt_bytes += answer.admitted.get(name.as_str()).copied().unwrap_or_default() as f64;
+            let admitted_bytes = answer.admitted.get(name.as_str()).copied().unwrap_or_default();
+            demand.debt.handle_answer(admitted_bytes, answer.room.memory_bytes);
             // A node with another access file may lack the share.
             let in_share = demand.share.and_then(|(user, record_bytes)| {
                 let room = answer.shares.iter().find(|room| room.user == user.0)?;
@@ -165,8 +152,7 @@ impl Demands {
             backlog_bytes: 0,
             unsaved: None,
             free_bytes: 0,
-            debt_bytes: 0.0,
-            faded_at: None,
+            debt: Debt::default(),
             moved_bytes: 0,
             nodes: 1,
             share: None,
@@ -218,13 +204,14 @@ impl Demands {
     /// is due.
     pub(crate) fn update(
         &mut self,
+        now: Timestamp,
         name: &GroupName,
         backlog_bytes: usize,
         free_bytes: usize,
         arrived_bytes: usize,
     ) -> bool {
         let Some(demand) = self.open.get_mut(name) else { return false };
-        demand.debt_bytes -= arrived_bytes as f64;
+        demand.debt.handle_turn(now, arrived_bytes, free_bytes > 0);
         demand.moved_bytes += arrived_bytes + demand.free_bytes.abs_diff(free_bytes);
         (demand.backlog_bytes, demand.free_bytes) = (backlog_bytes, free_bytes);
         let step = if demand.rejects.is_some() { STEP_BYTES.min(free_bytes / 4 / demand.nodes) } else { STEP_BYTES };
@@ -280,7 +267,7 @@ mod tests {
         let name = GroupName::new("g").unwrap();
         demands.open(&name, VBucketId(0), Epoch(1));
         demands.set_unsaved(&name, NodeId(1), 30 * MIB);
-        demands.update(&name, 40 * MIB, 0, 0);
+        demands.update(Timestamp(1), &name, 40 * MIB, 0, 0);
         // The coordinator's node has only this backlog. The follower has its saved 10 MiB, and 50 MiB of other groups.
         for (node, used_mib, expected_mib) in [(1, 40, 100), (2, 60, 50)] {
             let answer = Leases::<()>::default().handle_round(Timestamp(1), Round::default(), room(used_mib, 4));
@@ -337,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn admitted_bytes_are_not_granted_again_until_they_arrive_or_fade() {
+    fn admitted_bytes_are_not_granted_again_until_they_arrive() {
         let (mut demands, name, now) = (Demands::default(), GroupName::new("g").unwrap(), Timestamp(1));
         demands.open(&name, VBucketId(0), Epoch(1));
         demands.set_rejects(
@@ -349,7 +336,7 @@ mod tests {
                 cure: String::new(),
             }),
         );
-        demands.update(&name, 0, 900, 0);
+        demands.update(Timestamp(1), &name, 0, 900, 0);
         let allowance = |demands: &mut Demands, now| demands.round(now, 3).0.grants[0].bytes;
         assert_eq!(allowance(&mut demands, now), 300);
         demands.handle_answer(
@@ -358,7 +345,7 @@ mod tests {
                 knows_jobs: true,
                 keeps_grants: false,
                 knows_queues: true,
-                admitted: [("g".into(), 600)].into(),
+                admitted: [("g".into(), 300)].into(),
                 room: room(0, 0),
                 shares: Vec::new(),
                 limits_in_shares: [].into(),
@@ -367,9 +354,8 @@ mod tests {
             },
             |_, _| false,
         );
-        assert_eq!(allowance(&mut demands, now), 100);
-        demands.update(&name, 300, 600, 300);
-        assert_eq!(allowance(&mut demands, now), 100);
-        assert_eq!(allowance(&mut demands, now.plus(20 * DEBT_HALF_LIFE)), 200);
+        assert_eq!(allowance(&mut demands, now), 200);
+        demands.update(now, &name, 300, 600, 300);
+        assert_eq!(allowance(&mut demands, now), 200);
     }
 }

@@ -5,6 +5,7 @@
 //! renews its [`Leases`], and returns an [`Answer`].
 
 mod changes;
+mod debt;
 mod demand;
 mod leases;
 mod share;
