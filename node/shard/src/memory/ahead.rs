@@ -106,6 +106,14 @@ impl Allocator<'_> {
         self.config.memory.publish_shortage(self.config.shard, is_short);
     }
 
+    /// Thinning copies too, so it pays what the chore owes. Otherwise a push that cannot wait would do a whole round.
+    /// It leaves the part that slows floods down, and that the next sweep needs.
+    pub(super) fn count_thinning(&mut self, bytes: usize) {
+        let left_bytes = (OWED_ARENAS_MAX - 1) * self.config.memory.arena_bytes();
+        let allowance_bytes = &mut self.memory.order.allowance_bytes;
+        *allowance_bytes -= bytes.min(allowance_bytes.saturating_sub(left_bytes));
+    }
+
     /// Whether the chore is behind the pace of the new messages by more than so many arenas.
     fn owes(&self, arenas: usize) -> bool {
         self.memory.order.allowance_bytes > arenas * self.config.memory.arena_bytes()

@@ -235,6 +235,7 @@ impl Allocator<'_> {
         }
         let Some(bytes) = self.evictor().evict_spared() else { return false };
         attempt.thinned_bytes += bytes;
+        self.count_thinning(bytes);
         true
     }
 

@@ -6,7 +6,7 @@ use broky_proto::id::{Token, VBucketId};
 use broky_proto::v1;
 use broky_shard::{Outbox, Post, ShardId, ValueLimit};
 
-use crate::pair::{message, store};
+use crate::pair::{message, record, store};
 use crate::world::{COPIED_BYTES, World};
 
 const PAYLOAD_BYTES: usize = 16_000;
@@ -238,6 +238,24 @@ fn flood_that_waits_for_room_copies_only_in_short_steps() {
 fn flood_that_does_not_wait_makes_its_own_room() {
     let node = Node(World::with_memory(1, 1_024, 256 << 10, 64 << 20), VecDeque::new());
     assert!(flood_full_node(node, false).0 > 640 << 10);
+}
+
+#[test]
+fn record_of_a_growing_backlog_thins_no_whole_round() {
+    let mut node = Node(World::with_memory(1, 1_024, 256 << 10, 128 << 20), VecDeque::new());
+    let request = |messages| v1::PushRequest { messages, ..v1::PushRequest::default() };
+    for batch in 0..2_000 {
+        node.store(0, &request((0..64).map(|at| message(&format!("{}", (batch * 64 + at) % 1_000), 1_000)).collect()));
+    }
+    (0..1_000).for_each(|_| node.store(0, &request(vec![message("flood", 1_000); 128])));
+    let mut in_push = 0;
+    for number in 0..320 {
+        COPIED_BYTES.take();
+        node.store_only(0, &request(vec![record("g", &format!("jobs/{number}"), 128 << 10)]));
+        in_push = in_push.max(COPIED_BYTES.take());
+        (0..4).for_each(|_| drop(node.take_post()));
+    }
+    assert!(in_push < 640 << 10, "a record has copied {in_push} bytes");
 }
 
 #[test]
