@@ -1,4 +1,4 @@
-# TLS for the three nodes of docker-compose.yml. Both files together:
+# TLS for the nodes of docker-compose.yml. Both files together:
 #
 #   export COMPOSE_FILE=docker-compose.yml:docker-compose.tls.yml
 #   docker-compose run --rm cert                                    makes the certificates, once
@@ -25,7 +25,8 @@ services:
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    command: [cert, --dir, /data, n1=n1.broky.internal, n2=n2.broky.internal, n3=n3.broky.internal, --client, app]
+    command: [cert, --dir, /data, n1=n1.broky.internal, n2=n2.broky.internal, n3=n3.broky.internal,
+              n4=n4.broky.internal, n5=n5.broky.internal, --client, app]
     # An empty volume takes its owner from the image's folder. The image has /data only, so the volume is mounted there.
     volumes: ["tls:/data"]
   n1:
@@ -45,6 +46,18 @@ services:
       <<: *environment
       BROKY_TLS_CERT: /tls/n3.pem
       BROKY_TLS_KEY: /tls/n3.key
+    volumes: ["tls:/tls:ro"]
+  n4:
+    environment:
+      <<: *environment
+      BROKY_TLS_CERT: /tls/n4.pem
+      BROKY_TLS_KEY: /tls/n4.key
+    volumes: ["tls:/tls:ro"]
+  n5:
+    environment:
+      <<: *environment
+      BROKY_TLS_CERT: /tls/n5.pem
+      BROKY_TLS_KEY: /tls/n5.key
     volumes: ["tls:/tls:ro"]
 
 # Certificates and keys, also the key of the CA.

@@ -93,9 +93,34 @@ services:
     ports: ["127.0.0.1:${N3_PORT:-7420}:${N3_PORT:-7420}", "127.0.0.1:${N3_ADMIN:-7422}:7402"]
     networks: {default: {aliases: [n3.broky.internal, n3.localhost]}}
     volumes: ["n3:/data"]
+  # COMPOSE_PROFILES=five adds these two. Three nodes are a majority of five too, so BROKY_EXPECT still allows only one cluster.
+  n4:
+    <<: *node
+    profiles: [five]
+    environment:
+      <<: *environment
+      BROKY_NAME: n4
+      BROKY_LISTEN: 0.0.0.0:${N4_PORT:-7430}
+      BROKY_ADVERTISE: n4.broky.internal:${N4_PORT:-7430}
+    ports: ["127.0.0.1:${N4_PORT:-7430}:${N4_PORT:-7430}", "127.0.0.1:${N4_ADMIN:-7432}:7402"]
+    networks: {default: {aliases: [n4.broky.internal]}}
+    volumes: ["n4:/data"]
+  n5:
+    <<: *node
+    profiles: [five]
+    environment:
+      <<: *environment
+      BROKY_NAME: n5
+      BROKY_LISTEN: 0.0.0.0:${N5_PORT:-7440}
+      BROKY_ADVERTISE: n5.broky.internal:${N5_PORT:-7440}
+    ports: ["127.0.0.1:${N5_PORT:-7440}:${N5_PORT:-7440}", "127.0.0.1:${N5_ADMIN:-7442}:7402"]
+    networks: {default: {aliases: [n5.broky.internal]}}
+    volumes: ["n5:/data"]
 
 # The control log: who is in the cluster, who leads what. Also the messages of the last planned stop.
 volumes:
   n1:
   n2:
   n3:
+  n4:
+  n5:

@@ -208,7 +208,7 @@ TABLE = [
     Stage("counts", GATE, STRAINS, "the instructions, tasks, allocations and clock readings of a message stay near their recorded values",
           f"scripts/bench/counts --broky {BROKY} --shapes 1x1,1x7,3x1 --works alone --seconds 2 --check",
           needs=("build-release",), tools=("linux", "valgrind")),
-    Stage("compose", GATE, WAITS, "three containers, one of them killed; with TLS; stopped and started with all data",
+    Stage("compose", GATE, WAITS, "three containers, one of them killed; with TLS; stopped and started with all data; five with users",
           f"scripts/check compose --binary {STATIC}", needs=("build-static",), tools=("docker",)),
     Stage("chaos-containers", LONG, STRAINS, "chaos with containers that are cut off",
           f"{CHAOS} --containers --binary {STATIC} --minutes 0.3 --scenario partition",

@@ -1,8 +1,8 @@
 """The image and docker-compose.yml, tried: three containers, one of them killed under load, nothing lost. Then the same
 three containers with TLS, from docker-compose.tls.yml. Then new containers with the default settings, which keep all data
-when a changed variable or `down` replaces them.
+when a changed variable or `down` replaces them. Then five containers with users, whose certificates are renewed.
 
-    scripts/check compose [--binary target/static/dev/broky] [--part failover|saving]
+    scripts/check compose [--binary target/static/dev/broky] [--part failover|saving|users]
 
 Without --binary it has scripts/build-static --dev make one: a binary that is quickly built, for speed does not matter here.
 Uses a project name, image and host ports of its own, and removes all it made, however it ends. Needs Python's standard
@@ -15,6 +15,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -329,7 +330,51 @@ def expect_no_loss(cluster: Cluster, name: str) -> None:
     assert outlook.get("data", "").startswith("nothing is lost since the founding"), f"{name} reports a loss: {outlook}"
 
 
-PARTS = {"failover": check_failover, "saving": check_saving}
+def check_users(cluster: Cluster, folder: str) -> Iterator[str]:
+    """Five containers with TLS and users, and the renewal of their certificates, as docs/deployment.md has them."""
+    def shell(script: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(["bash", "-euo", "pipefail", "-c", script], cwd=folder, env=cluster.environment, capture_output=True,
+                              text=True, timeout=PATIENCE_SECONDS, check=False)
+
+    def paste(start: str) -> None:
+        """Runs a block of the manual. The check sets the names and the files of its own project."""
+        [block] = re.findall(rf"```sh\n({re.escape(start)}.*?)```", (ROOT / "docs/deployment.md").read_text(), re.DOTALL)
+        compose = " ".join([*cluster.compose_command, "--project-directory", f"'{ROOT}'", *(f"--file '{file}'" for file in cluster.files)])
+        script = re.sub(r"^docker-compose ", f"{compose} ", block, flags=re.MULTILINE).replace("broky-renewal", f"{cluster.project}-renewal")
+        done = shell(f"broky() {{ '{cluster.binary}' \"$@\"; }}\n{script}")
+        assert done.returncode == 0, f"{start}: {done.stdout}{done.stderr}"
+
+    names, certificates = [*NAMES, "n4", "n5"], Path(folder) / "certificates"
+    for name in names[len(NAMES):]:
+        cluster.clients[name] = OWN_PORTS.claim()
+        cluster.environment.update({f"{name.upper()}_PORT": str(cluster.clients[name]), f"{name.upper()}_ADMIN": str(OWN_PORTS.claim())})
+    cluster.files.append(ROOT / "docker-compose.tls.yml")
+    cluster.environment.update(COMPOSE_PROFILES="five", ACCESS_DIR=f"{folder}/access", BROKY_MEMORY="", MEMORY_LIMIT="256m")
+    cluster.compose("build", "n1")
+    cluster.compose("run", "--rm", "cert")
+    cluster.compose("up", "--detach", "--no-build")
+    subprocess.run(["docker", "cp", f"{cluster.container('n1')}:/tls", certificates], check=True, capture_output=True)
+    cluster.environment.update(BROKY_TLS_CA=f"{certificates}/ca.pem", BROKY_TLS_CERT=f"{certificates}/app.pem",
+                               BROKY_TLS_KEY=f"{certificates}/app.key", BROKY_SERVER=cluster.addresses(names),
+                               BROKY_ADMIN=f"localhost:{cluster.admins['n1']}")
+    cluster.files.append(ROOT / "docker-compose.users.yml")
+    paste("broky cert --dir certificates --client ops")
+    wait("five healthy containers", lambda: all(cluster.inspect(name, "{{.State.Health.Status}}") == "healthy" for name in names))
+    for name in names:
+        denied = shell(f"echo 1 | '{cluster.binary}' push refunds --server {cluster.addresses([name])}")
+        assert "DENIED" in denied.stderr, f"{name} has answered a push without the permission: {denied.stderr}"
+    yield "five containers with TLS and users: each refuses a push without the permission"
+
+    def serves_its_file(name: str) -> bool:
+        served = ssl.get_server_certificate(("127.0.0.1", cluster.clients[name]), timeout=PATIENCE_SECONDS)
+        return served.split() == (certificates / f"{name}.pem").read_text().split()
+
+    paste("rm certificates/n?.pem")
+    wait("each node has its new certificate", lambda: all(map(serves_its_file, names)))
+    yield "the running nodes take renewed certificates"
+
+
+PARTS = {"failover": check_failover, "saving": check_saving, "users": check_users}
 
 
 def main() -> None:
