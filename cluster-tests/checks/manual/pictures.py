@@ -2,7 +2,7 @@
 
     scripts/manual/pictures [--binary target/release/broky]
 
-Both pictures are narrow, so that they stay readable on a phone.
+The demo's picture is narrow, so that it stays readable on a phone.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from checks.web.browser import Browser
 FOLDER = ROOT / "docs/pictures"
 COLUMNS = 58
 LINE_PIXELS = 18
-STATUS_PIXELS = 480
+STATUS_PIXELS = 1200
 WHITE = "#e6edf3"
 # A part of each line of the demo that the picture shows, with the line's colour.
 SHOWN = {"starting three nodes": WHITE, "kill -9": "#ff9a92", "others lead": WHITE, "has caught up": WHITE, ", acked ": WHITE,
@@ -50,7 +50,7 @@ def terminal(output: str) -> str:
 
 
 def status_page(binary: str) -> bytes:
-    """The top of the overview as a PNG, with a busy group and the first of three nodes."""
+    """The top of the overview as a PNG, with a busy group and three nodes."""
     with Cluster(binary, *FOUR_WORKERS) as cluster:
         cluster.create_group("shipping", "orders.*")
         for _ in range(2):
@@ -62,6 +62,6 @@ def status_page(binary: str) -> bytes:
         browser.call("Page.navigate", url=f"http://{cluster.admins[0]}/")
         cluster.wait_for("the page shows the group", lambda: "shipping" in browser.text())
         cluster.wait_for("the rates are steady", lambda: cluster.group("shipping").get("acked_messages", 0) > 6000)
-        bottom = browser.evaluate("document.querySelector('#nodes tr:has(td)').getBoundingClientRect().bottom")
+        bottom = browser.evaluate("document.querySelector('#nodes').getBoundingClientRect().bottom")
         clip = {"x": 0, "y": 0, "width": STATUS_PIXELS, "height": bottom, "scale": 1}
         return base64.b64decode(browser.call("Page.captureScreenshot", clip=clip)["data"])
