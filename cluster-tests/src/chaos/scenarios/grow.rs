@@ -12,7 +12,7 @@ use crate::percentile::percentile;
 const QUIET: Duration = Duration::from_secs(5);
 const LIMIT: Duration = Duration::from_secs(180);
 /// Longest allowed interruption of pushes to a vbucket while the cluster moves the vbucket to another node.
-const MOVE_LIMIT: Duration = Duration::from_millis(200);
+pub(super) const MOVE_LIMIT: Duration = Duration::from_millis(200);
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "grow",

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use crate::chaos::{Arena, Scenario, Verdict, without_gaps};
+use super::grow::MOVE_LIMIT;
+use crate::chaos::{Arena, OWN_CORES, Scenario, Verdict, without_gaps};
 use crate::check::Report;
 use crate::error::HarnessError;
 use crate::percentile::percentile;
@@ -34,7 +35,10 @@ pub(super) const OF_FIVE: Scenario = Scenario {
             // even without a fault. So allow twice the 99th percentile of those ordinary pauses.
             let noise = percentile(report.interruptions.after("no fault"), 99);
             let others = report.interruptions.after("kill of another node");
-            verdict.bound("interruption, no copy on the killed node", others, 99, noise * 2);
+            // On shared cores, the failover takes the time of all nodes. The other vbuckets must still not wait for its end.
+            let failover = percentile(report.interruptions.after("kill of the leader"), 50);
+            let limit = if shares_cores() { (noise * 2).max(failover / 2) } else { noise * 2 };
+            verdict.bound("interruption, no copy on the killed node", others, 99, limit);
         };
     },
     ..SCENARIO
@@ -50,6 +54,10 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
         arena.kill(at)?;
         arena.pass_some(Duration::from_secs(3), Duration::from_millis(3_200)).await;
         arena.start(at)?;
+        if shares_cores() {
+            let name = arena.cluster.node(at)?.name.clone();
+            arena.log.begin("return", name);
+        }
         returns.push(arena.until_full(LIMIT).await?);
         arena.until_settled(LIMIT).await?;
         arena.pass_some(Duration::from_secs(1), Duration::from_secs(2)).await;
@@ -68,4 +76,13 @@ fn judge(report: &Report, verdict: &mut Verdict) {
     // The removal of a follower waits for the raft group, as the choice of a leader does. So either median can be the higher one.
     verdict.bound("interruption, followed by the killed node", followed, 50, Duration::from_millis(300));
     verdict.bound("interruption, followed by the killed node", followed, 99, Duration::from_millis(1_500));
+    if shares_cores() {
+        let returned = report.interruptions.after("return of another node");
+        verdict.bound("interruption, after the return", returned, 99, MOVE_LIMIT);
+    }
+}
+
+/// Whether the nodes wait for each other's cores. A node that copies then delays all others, so a return has the limit of a move.
+fn shares_cores() -> bool {
+    std::thread::available_parallelism().map_or(true, |cores| (cores.get() as u64) < OWN_CORES)
 }
