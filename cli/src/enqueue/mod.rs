@@ -226,7 +226,7 @@ impl Outcomes {
                     Some((_, last)) => *last = line,
                     None => self.failed.push((line, line)),
                 }
-                self.error.get_or_insert_with(|| explain(error));
+                self.error.get_or_insert_with(|| explain(error, args));
                 if !args.json {
                     return Ok(());
                 }
@@ -277,8 +277,12 @@ fn show(args: &EnqueueArgs, enqueued: Enqueued) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn explain(error: EnqueueError) -> anyhow::Error {
+fn explain(error: EnqueueError, args: &EnqueueArgs) -> anyhow::Error {
     match error {
+        EnqueueError::NoQueue(reason) if args.create => fail(
+            FAILED,
+            format!("{reason}; --create also needs the permissions of a worker, or let an admin create it"),
+        ),
         EnqueueError::NoQueue(reason) => fail(FAILED, format!("{reason}; start a worker first, or add --create")),
         EnqueueError::Unconfirmed(error) => {
             fail(UNAVAILABLE, format!("the group may or may not have the job: {error}"))

@@ -89,6 +89,8 @@ fn users_have_only_their_permissions() {
     let pushed = folder.run_as(None, &node, &["push", "--keyed==", "--token-file", &token_file], lines);
     assert_says(&pushed, "feed may not push to \"secret\"");
     assert!(pushed.stderr.contains("2 committed, 1 rejected"), "{}", pushed.stderr);
+    let create = ["enqueue", "orders.mail", "--create", "--token-file", &token_file];
+    assert_says(&folder.run_as(None, &node, &create, "1\n"), "--create also needs the permissions of a worker");
     let wrong = folder.run_as(None, &node, &["push", "orders.eu", "--token-file", &folder.file("ca.key")], "1\n");
     assert_says(&wrong, "token");
 
