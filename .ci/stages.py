@@ -144,7 +144,8 @@ TABLE = [
           f"scripts/check alerts --binary {BROKY}", needs=("build-release",), tools=("linux", "prometheus", "faketime")),
     Stage("starved", GATE, WAITS, "a founding and a rolling restart on a starved host",
           f"scripts/check starved --binary {BROKY}", needs=("build-release",), tools=("linux",)),
-    Stage("queues", GATE, STRAINS, "groups as work queues, on five nodes", f"scripts/check queues --binary {BROKY}",
+    Stage("queues", GATE, STRAINS, "groups as work queues, on five nodes; floods of three queues",
+          f"scripts/check queues --binary {BROKY}; scripts/check queues --binary {BROKY} floods",
           needs=("build-release",), tools=("linux",)),
     Stage("subscribers", GATE, STRAINS, "5,000 subscribers on five nodes, one of which is killed; resumes between two versions",
           f"scripts/check subscribers --binary {BROKY} --gateway target/debug/gateway --untimed --nodes 5 --subscribers 5000"

@@ -6,6 +6,7 @@
     attempts  Among 1,000 jobs, one crashes its worker: one dead letter. Ten redeploys and a rolling restart: none.
     total     All nodes restart at once. The group returns from the data directories, reports the loss, and skips no later job.
     fair      Beside 100,000 jobs of one tenant, another tenant gets the next free handler. A limit holds through a failover.
+    floods    Three producers flood three queues on one full node. No job is lost. It runs only when named.
     tenants   Prints CPU time and memory of a fair queue with 10,000 to 1,000,000 partitions. It runs only when named.
     scale     Prints times and memory for backlogs of 100,000 and 1,000,000 jobs. It runs only when named.
 
@@ -38,12 +39,13 @@ def main() -> None:
     parser.add_argument("names", nargs="*", metavar="CHECK", default=list(checks))
     options = parser.parse_args()
     measures = {"scale": measure_scale, "tenants": measure_tenants}
-    checks.update(measures)
+    checks.update(measures, floods=check_floods)
     if measures.keys() & options.names and len(options.names) > 1:
         parser.error("scale and tenants measure times, so each runs alone")
 
     def run(name: str) -> str:
-        with Queues(options.binary, {"scale": 1024, "tenants": 2048, "fair": 256}.get(name, MEMORY_MIB)) as cluster:
+        with Queues(options.binary, {"scale": 1024, "tenants": 2048, "fair": 256}.get(name, MEMORY_MIB),
+                    size=1 if name == "floods" else 5) as cluster:
             return checks[name](cluster)
 
     side_by_side(choose({name: partial(run, name) for name in checks}, options.names))
@@ -52,8 +54,8 @@ def main() -> None:
 class Queues(Cluster):
     """Five nodes with data directories, and one group."""
 
-    def __init__(self, binary: str, memory_mib: int) -> None:
-        super().__init__(binary, "--workers", "4", "--memory", f"{memory_mib}MiB", size=5, has_data=True)
+    def __init__(self, binary: str, memory_mib: int, size: int = 5) -> None:
+        super().__init__(binary, "--workers", "4", "--memory", f"{memory_mib}MiB", size=size, has_data=True)
 
     def client(self, name: str, *arguments: str) -> Client:
         return start_client(self, name, *arguments)
@@ -168,6 +170,25 @@ def check_reject(cluster: Queues) -> str:
     peak = cluster.peak_mib()
     assert used <= MEMORY_MIB * MIB and peak <= 2 * MEMORY_MIB, f"a node counted {used / MIB:.0f} MiB, and had {peak} MiB"
     return f"{jobs * padding // MIB} MiB were delivered once; a node counted at most {used / MIB:.0f} MiB; peak {peak} MiB"
+
+
+def check_floods(cluster: Queues) -> str:
+    names, jobs = [f"queue-{number}" for number in range(3)], 50_000
+    cluster.push(b"".join(b"quiet.%d\t%1000d\n" % (number % 1000, number) for number in range(1100 * MEMORY_MIB)), "--keyed")
+    for name in names:
+        cluster.create_group(name, name, when_full="reject")
+        cluster.run("sub", "--group", name, stdout=subprocess.DEVNULL)
+    producers = [cluster.keep_pushing((b"x" * 1024 + b"\n") * jobs, name) for name in names]
+    assert [producer.wait(180) for producer in producers] == [0] * len(names)
+    for name in names:
+        cluster.wait_for(f"{name} is empty", partial(has_settled, cluster, name, jobs))
+        assert cluster.group(name)["acked_messages"] == jobs, f"{name} has lost {jobs - cluster.group(name)['acked_messages']} jobs"
+    return f"each of {len(names)} queues has run its {jobs} jobs"
+
+
+def has_settled(cluster: Queues, name: str, jobs: int) -> bool:
+    group = cluster.group(name)
+    return bool(group["acked_messages"] + group["lost_messages"] >= jobs)
 
 
 def check_attempts(cluster: Queues) -> str:

@@ -9,7 +9,7 @@ use broky_proto::error::Refusal;
 use broky_proto::id::{NodeId, VBucketId};
 use broky_proto::v1::Rights;
 use broky_ring::map::ClusterMap;
-use broky_shard::{Gate, Shard};
+use broky_shard::{Gate, Shard, UnreadPool};
 use bytes::Bytes;
 
 use crate::permission::check_rights;
@@ -83,13 +83,20 @@ impl Patterns for NodePatterns {
 }
 
 impl broky_group::Gate for SharedGate {
-    fn new(grant: &Grant) -> Option<Self> {
+    type Pool = UnreadPool;
+
+    fn new(grant: &Grant, pool: &UnreadPool) -> Option<Self> {
         let list = |list: &[Vec<u8>]| list.iter().cloned().map(Bytes::from).collect::<Vec<_>>();
         let interest = InterestKey::parse(&list(&grant.patterns), &list(&grant.key_partitions)).ok()?;
-        Some(Self(Arc::new(Gate::new(grant.group.clone(), interest, grant.message_bytes_max).with_cure(&grant.cure))))
+        let gate = Gate::new(grant.group.clone(), interest, grant.message_bytes_max);
+        Some(Self(Arc::new(gate.with_cure(&grant.cure).with_pool(pool.clone()))))
     }
 
     fn grant(&self, bytes: u64) -> u64 {
         self.0.grant(bytes)
+    }
+
+    fn report_unread(&self, bytes: usize) {
+        self.0.report_unread(bytes);
     }
 }

@@ -100,3 +100,4 @@ pub use shard::saved::Loader;
 pub use stats::ShardStats;
 pub use store::ValueLimit;
 pub use store::gates::Gate;
+pub use store::unread::UnreadPool;

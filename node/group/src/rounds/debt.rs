@@ -1,6 +1,7 @@
 //! The *debt* of a group with `reject`: the bytes that its gates have admitted, and that its coordinator has not read.
 //!
-//! Only the log holds these messages, and a full node evicts them. So the gates close while the debt is large.
+//! Only the log holds these messages, and a full node evicts them. So each round tells the debt to the gates, which close while it
+//! is large.
 //!
 //! Some admitted messages never arrive, for example when their leader dies. They cannot be told from those of a slow coordinator
 //! while others arrive. So a debt fades only while the coordinator runs, reads, and gets nothing. Closed gates lead to that state.
@@ -9,31 +10,30 @@ use std::time::Duration;
 
 use broky_proto::time::Timestamp;
 
-/// A debt fades to half after this time without arrivals.
+/// A debt fades to half in the first turn after this time without arrivals. So a stall of the coordinator halves it only once.
 const HALF_LIFE: Duration = Duration::from_millis(500);
-/// A debt may take this part of a node's memory. A node that is full of other keys and backlogs keeps twice as much of a flood.
-const MEMORY_DIVISOR: usize = 16;
+/// A smaller debt closes no gate of a backlog with much room.
+const LARGE_BYTES_MIN: i64 = 64 << 10;
 
+#[derive(Default)]
 pub(super) struct Debt {
     /// Negative when messages have arrived before their node has reported them, or when an earlier coordinator has admitted them.
     bytes: i64,
-    /// The limit that the smallest node sets.
-    bytes_max: usize,
     /// The start of the present half-life.
     since: Timestamp,
 }
 
-impl Default for Debt {
-    fn default() -> Self {
-        Self { bytes: 0, bytes_max: usize::MAX, since: Timestamp::default() }
-    }
-}
-
 impl Debt {
-    /// Adds the bytes that a node with this memory has admitted.
-    pub(super) fn handle_answer(&mut self, admitted_bytes: u64, memory_bytes: usize) {
+    pub(super) fn bytes(&self) -> i64 {
+        self.bytes
+    }
+
+    pub(super) fn is_large(&self) -> bool {
+        self.bytes >= LARGE_BYTES_MIN
+    }
+
+    pub(super) fn add(&mut self, admitted_bytes: u64) {
         self.bytes = self.bytes.saturating_add_unsigned(admitted_bytes);
-        self.bytes_max = self.bytes_max.min(memory_bytes / MEMORY_DIVISOR);
     }
 
     /// Applies a turn of the coordinator. `is_reading` is false while the group takes no messages.
@@ -52,7 +52,7 @@ impl Debt {
     /// They admit nothing when the debt exceeds half of these bytes. A remnant of an allowance would keep the debt from fading.
     pub(super) fn room_bytes(&self, free_bytes: usize) -> usize {
         let bytes = usize::try_from(self.bytes).unwrap_or(0);
-        if bytes > self.bytes_max.min(free_bytes / 2) { 0 } else { free_bytes - bytes }
+        if bytes > free_bytes / 2 { 0 } else { free_bytes - bytes }
     }
 }
 
@@ -61,8 +61,7 @@ mod tests {
     use super::*;
 
     const MIB: usize = 1 << 20;
-    const MEMORY_BYTES: usize = 256 * MIB;
-    const FREE_BYTES: usize = 64 * MIB;
+    const FREE_BYTES: usize = 32 * MIB;
 
     fn at_ms(ms: u64) -> Timestamp {
         Timestamp::default().plus(Duration::from_millis(ms))
@@ -70,7 +69,7 @@ mod tests {
 
     fn owing(bytes: usize) -> Debt {
         let mut debt = Debt::default();
-        debt.handle_answer(bytes as u64, MEMORY_BYTES);
+        debt.add(bytes as u64);
         debt
     }
 
@@ -79,7 +78,7 @@ mod tests {
         let (mut debt, mut unread_bytes) = (owing(0), 0);
         for round in 0..10_000 {
             let admitted_bytes = debt.room_bytes(FREE_BYTES).min(MIB);
-            debt.handle_answer(admitted_bytes as u64, MEMORY_BYTES);
+            debt.add(admitted_bytes as u64);
             unread_bytes += admitted_bytes;
             assert!((MIB..=17 * MIB).contains(&unread_bytes), "{unread_bytes} bytes in round {round}");
             debt.handle_turn(at_ms(10 * round), MIB / 2, true);
@@ -100,7 +99,7 @@ mod tests {
         debt.handle_turn(at_ms(499), 0, true);
         assert_eq!(debt.room_bytes(FREE_BYTES), 0);
         debt.handle_turn(at_ms(500), 0, true);
-        assert_eq!(debt.room_bytes(FREE_BYTES), 54 * MIB);
+        assert_eq!(debt.room_bytes(FREE_BYTES), 22 * MIB);
     }
 
     #[test]
@@ -108,7 +107,7 @@ mod tests {
         let mut debt = owing(0);
         debt.handle_turn(at_ms(0), 50 * MIB, true);
         (1..=20).for_each(|turn| debt.handle_turn(at_ms(500 * turn), 1, true));
-        debt.handle_answer(17 * MIB as u64, MEMORY_BYTES);
+        debt.add(17 * MIB as u64);
         assert_eq!(debt.room_bytes(FREE_BYTES), 0);
     }
 }

@@ -22,6 +22,8 @@ use crate::options::{BACKLOG_BYTES_MIN, GroupName};
 
 /// A round is due at the latest when a backlog has changed by this many bytes.
 const STEP_BYTES: usize = 1 << 20;
+/// A round is also due when the groups have read this part of a node's memory. Each gate may hold more than twice as much.
+const READ_DIVISOR: usize = 1_024;
 /// When the nodes lack room, a group with members may still hold this many bytes, to pass bursts on.
 const WORKING_BYTES: usize = 1 << 20;
 
@@ -72,6 +74,10 @@ pub struct Demands {
     rivals: BTreeMap<u64, usize>,
     /// The number of rounds so far.
     rounds: u64,
+    /// The bytes that groups with `reject` have read since the latest round. Their gates still count them as unread.
+    read_bytes: usize,
+    /// The least memory that a node has reported.
+    memory_bytes: Option<usize>,
 }
 
 /// The size to which a backlog of `backlog_bytes` may grow at a node.
@@ -94,7 +100,7 @@ impl Demands {
         self.open.is_empty() && self.closed.is_empty()
     }
 
-    /// The next round for one of `nodes` nodes. Also returns whether a debt has closed a gate.
+    /// The next round for one of `nodes` nodes. Also returns whether a debt may have closed a gate.
     pub fn round(&mut self, now: Timestamp, nodes: usize) -> (Round, bool) {
         self.closed.retain(|_, (_, since)| now.since(*since.get_or_insert(now)) < LEASE);
         let mut has_debt = false;
@@ -103,7 +109,7 @@ impl Demands {
             let room_bytes = demand.debt.room_bytes(demand.free_bytes);
             let bytes = room_bytes.div_ceil(demand.nodes) as u64;
             let Rejects { patterns, key_partitions, message_bytes_max, cure } = demand.rejects.as_ref()?;
-            has_debt |= demand.free_bytes > 0 && room_bytes == 0;
+            has_debt |= demand.free_bytes > 0 && (room_bytes == 0 || demand.debt.is_large());
             let [patterns, key_partitions] = [patterns, key_partitions].map(|list| list.iter().map(|it| it.to_vec()));
             Some(Grant {
                 group: name.to_string(),
@@ -113,23 +119,25 @@ impl Demands {
                 message_bytes_max: *message_bytes_max,
                 cure: cure.clone(),
                 bytes,
+                debt_bytes: demand.debt.bytes(),
                 rival_in: demand.share.filter(|_| demand.is_rival).map(|(user, _)| user.0),
             })
         };
         let grants = self.open.iter_mut().filter_map(grant).collect();
         let closed = self.closed.iter().map(|(name, (epoch, _))| (name.to_string(), epoch.0)).collect();
         self.rounds += 1;
+        self.read_bytes = 0;
         (Round { number: self.rounds, grants, closed, series: None }, has_debt)
     }
 
     /// Applies a node's answer. `holds_copy` says whether a living node has a replica of a vbucket, or is getting one.
     pub fn handle_answer(&mut self, node: NodeId, answer: &Answer, holds_copy: impl Fn(VBucketId, NodeId) -> bool) {
+        self.memory_bytes = Some(self.memory_bytes.unwrap_or(usize::MAX).min(answer.room.memory_bytes));
         if !answer.shares.is_empty() {
             self.rivals.clone_from(&answer.rivals);
         }
         for (name, demand) in &mut self.open {
-            let admitted_bytes = answer.admitted.get(name.as_str()).copied().unwrap_or_default();
-            demand.debt.handle_answer(admitted_bytes, answer.room.memory_bytes);
+            demand.debt.add(answer.admitted.get(name.as_str()).copied().unwrap_or_default());
             // A node with another access file may lack the share.
             let in_share = demand.share.and_then(|(user, record_bytes)| {
                 let room = answer.shares.iter().find(|room| room.user == user.0)?;
@@ -215,7 +223,9 @@ impl Demands {
         demand.moved_bytes += arrived_bytes + demand.free_bytes.abs_diff(free_bytes);
         (demand.backlog_bytes, demand.free_bytes) = (backlog_bytes, free_bytes);
         let step = if demand.rejects.is_some() { STEP_BYTES.min(free_bytes / 4 / demand.nodes) } else { STEP_BYTES };
-        let is_due = demand.moved_bytes > step;
+        self.read_bytes += if demand.rejects.is_some() { arrived_bytes } else { 0 };
+        let read_bytes_max = self.memory_bytes.map_or(STEP_BYTES, |bytes| bytes / READ_DIVISOR);
+        let is_due = demand.moved_bytes > step || self.read_bytes > read_bytes_max;
         if is_due {
             demand.moved_bytes = 0;
         }

@@ -17,14 +17,20 @@ pub const LEASE: Duration = Duration::from_secs(30);
 
 /// The counter with which the shards of a node admit pushes.
 pub trait Gate: Sized {
+    /// The state that the gates of a node share.
+    type Pool: Default;
+
     /// Creates a gate without an allowance. `None` when the grant has an invalid pattern.
-    fn new(grant: &Grant) -> Option<Self>;
+    fn new(grant: &Grant, pool: &Self::Pool) -> Option<Self>;
     /// Replaces the allowance. Returns the bytes that the gate has admitted since the previous call.
     fn grant(&self, bytes: u64) -> u64;
+    /// Sets the bytes that all nodes have admitted, and that the group has not read.
+    fn report_unread(&self, bytes: usize);
 }
 
 /// The gates of a node, by the name of their group.
-pub struct Leases<G> {
+pub struct Leases<G: Gate> {
+    pool: G::Pool,
     leases: BTreeMap<String, Lease<G>>,
     /// Whether the shards have an outdated list of gates.
     has_changed: bool,
@@ -44,9 +50,9 @@ impl Grant {
     }
 }
 
-impl<G> Default for Leases<G> {
+impl<G: Gate> Default for Leases<G> {
     fn default() -> Self {
-        Self { leases: BTreeMap::new(), has_changed: false, received: Received::default() }
+        Self { pool: G::Pool::default(), leases: BTreeMap::new(), has_changed: false, received: Received::default() }
     }
 }
 
@@ -66,10 +72,12 @@ impl<G: Gate> Leases<G> {
             if self.leases.get(&grant.group).is_some_and(|lease| lease.grant.epoch > grant.epoch) {
                 continue;
             }
-            let same = self.leases.remove(&grant.group).filter(|lease| lease.grant.has_same_gate(&grant));
+            let mut same = self.leases.remove(&grant.group);
+            let replaced = same.take_if(|lease| !lease.grant.has_same_gate(&grant));
             self.has_changed |= same.is_none();
-            let Some(gate) = same.map(|lease| lease.gate).or_else(|| G::new(&grant)) else { continue };
-            let admitted_bytes = gate.grant(grant.bytes);
+            let Some(gate) = same.map(|lease| lease.gate).or_else(|| G::new(&grant, &self.pool)) else { continue };
+            let admitted_bytes = gate.grant(grant.bytes) + replaced.map_or(0, |lease| lease.gate.grant(0));
+            gate.report_unread(usize::try_from(grant.debt_bytes.saturating_add_unsigned(admitted_bytes)).unwrap_or(0));
             if admitted_bytes > 0 {
                 admitted.insert(grant.group.clone(), admitted_bytes);
             }
@@ -118,9 +126,13 @@ mod tests {
     const ROOM: NodeRoom = NodeRoom { memory_bytes: 0, share_bytes: 0, used_bytes: 0, backlogs: 0 };
 
     impl Gate for () {
-        fn new(_: &Grant) -> Option<Self> {
+        type Pool = ();
+
+        fn new(_: &Grant, (): &()) -> Option<Self> {
             Some(())
         }
+
+        fn report_unread(&self, _: usize) {}
 
         fn grant(&self, _: u64) -> u64 {
             0
@@ -137,6 +149,7 @@ mod tests {
             message_bytes_max: 9,
             cure: String::new(),
             bytes: 1,
+            debt_bytes: 0,
             rival_in: None,
         };
         Round { grants: vec![grant], ..Round::default() }

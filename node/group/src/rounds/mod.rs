@@ -58,6 +58,9 @@ pub struct Grant {
     pub cure: String,
     /// The new allowance.
     bytes: u64,
+    /// The group's [debt](debt), without the bytes that the answer will report.
+    #[serde(default)]
+    debt_bytes: i64,
     /// The user for whose share the gate is a [rival](share).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rival_in: Option<u64>,

@@ -13,6 +13,7 @@ use broky_proto::v1::ErrorCode;
 use broky_proto::wire::{Entry, Fields, Stored, Terms, stored_len};
 use broky_replication::Verdict;
 
+use super::gates::Gate;
 use super::{Store, Storing, ValueLimit};
 use crate::logs::block::scan;
 use crate::logs::kept::Kept;
@@ -25,6 +26,8 @@ use crate::room::{Fill, Room};
 pub(crate) struct Charges {
     /// The cost at each gate that wants the message. `None` when no gate wants it.
     gate_bytes: Option<usize>,
+    /// For a job from a backup: the only group that reads it.
+    restored_for: Option<String>,
     /// The quota of the pushing user, and the memory that the value adds to it.
     quota: Option<(Arc<Quota>, usize)>,
     /// The same for the share of the value's key.
@@ -105,7 +108,8 @@ impl Store<'_> {
     /// Charges a message that was stored at `place`.
     pub(super) fn charge(&mut self, request: &[u8], entry: &Entry, place: (VBucketId, Offset), charges: Charges) {
         if let Some(bytes) = charges.gate_bytes {
-            self.admission.gates.of(request, entry).for_each(|gate| gate.charge(bytes));
+            let reads = |gate: &&Gate| charges.restored_for.as_ref().is_none_or(|group| group == gate.group());
+            self.admission.gates.of(request, entry).filter(reads).for_each(|gate| gate.charge(bytes));
         }
         for (quota, bytes) in charges.quota.into_iter().chain(charges.share) {
             self.logs.reserved.add(quota, place, bytes);
@@ -139,10 +143,11 @@ impl Store<'_> {
             return Err((ErrorCode::MessageTooLarge, gate.too_large.clone()));
         }
         // Jobs from a backup may exceed the limit. `broky restore` has asked the group for its room.
-        if let Some(gate) = gates.clone().find(|gate| restored.is_none() && !gate.is_open()) {
+        if let Some(gate) = gates.clone().find(|gate| restored.is_none() && !gate.is_open(&self.config.memory)) {
             return Err((ErrorCode::BacklogFull, gate.full.clone()));
         }
         charges.gate_bytes = gates.next().map(|_| bytes);
+        charges.restored_for = restored.as_ref().map(|it| it.group.clone());
         Ok(())
     }
 

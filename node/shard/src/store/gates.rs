@@ -3,6 +3,8 @@
 //! The group's coordinator grants each node an *allowance* of bytes. Leaders charge each matching message to it, and
 //! reject matching messages when it is used up. The last message may overdraw the allowance, so that a large message
 //! does not wait for ever behind small ones. Shards do not wait for one another, so each may admit such a message.
+//!
+//! A gate also rejects messages while its group has [too many to read](super::unread).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,6 +13,8 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use broky_delivery::{InterestKey, Selector};
 use broky_proto::wire::Entry;
 
+use super::unread::{Unread, UnreadPool};
+use crate::budget::Budget;
 use crate::outcome::reason::Reason;
 
 /// The allowance of one group at one node. The shards of the node share it.
@@ -25,6 +29,7 @@ pub struct Gate {
     allowance_bytes: AtomicI64,
     /// The bytes that shards have charged since the latest grant.
     charged_bytes: AtomicU64,
+    unread: Unread,
 }
 
 impl Gate {
@@ -40,7 +45,22 @@ impl Gate {
         );
         let (full, too_large) = (full.into(), too_large.into());
         let (allowance_bytes, charged_bytes) = (AtomicI64::new(0), AtomicU64::new(0));
-        Self { group, interest, message_bytes_max, full, too_large, allowance_bytes, charged_bytes }
+        Self {
+            group,
+            interest,
+            message_bytes_max,
+            full,
+            too_large,
+            allowance_bytes,
+            charged_bytes,
+            unread: Unread::default(),
+        }
+    }
+
+    /// Lets the gate share the limit for unread messages with the other gates of its node.
+    #[must_use]
+    pub fn with_pool(self, pool: UnreadPool) -> Self {
+        Self { unread: Unread::new(pool), ..self }
     }
 
     /// Replaces the general advice for a rejected producer, unless `cure` is empty.
@@ -57,6 +77,11 @@ impl Gate {
         // In this order, a concurrent charge is in the result, or reduces the new allowance, or both.
         self.allowance_bytes.store(i64::try_from(bytes).unwrap_or(i64::MAX), Relaxed);
         self.charged_bytes.swap(0, Relaxed)
+    }
+
+    /// Sets the bytes that all nodes have admitted, and that the group has not read.
+    pub fn report_unread(&self, bytes: usize) {
+        self.unread.report(bytes);
     }
 
     /// The name of the group.
@@ -77,11 +102,12 @@ impl Gate {
         self.message_bytes_max
     }
 
-    pub(super) fn is_open(&self) -> bool {
-        self.allowance_bytes.load(Relaxed) > 0
+    pub(super) fn is_open(&self, memory: &Budget) -> bool {
+        self.allowance_bytes.load(Relaxed) > 0 && self.unread.has_room(memory)
     }
 
     pub(super) fn charge(&self, bytes: usize) {
+        self.unread.charge(bytes);
         self.charged_bytes.fetch_add(bytes as u64, Relaxed);
         self.allowance_bytes.fetch_sub(i64::try_from(bytes).unwrap_or(i64::MAX), Relaxed);
     }

@@ -253,7 +253,9 @@ fn record_of_a_growing_backlog_thins_no_whole_round() {
         COPIED_BYTES.take();
         node.store_only(0, &request(vec![record("g", &format!("jobs/{number}"), 128 << 10)]));
         in_push = in_push.max(COPIED_BYTES.take());
-        (0..4).for_each(|_| drop(node.take_post()));
+        for _ in 0..4 {
+            node.take_post();
+        }
     }
     assert!(in_push < 640 << 10, "a record has copied {in_push} bytes");
 }
