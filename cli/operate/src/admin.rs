@@ -103,7 +103,7 @@ pub(crate) fn is_local(address: &str) -> bool {
 fn request(host: &str, method: &Method, path: &str, body: &str) -> anyhow::Result<Request<Full<Bytes>>> {
     let mut request = Request::builder().method(method).uri(path).header(header::HOST, host);
     if let Some(token) = token() {
-        request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
+        request = request.header(header::AUTHORIZATION, format!("Bearer {token}").into_bytes());
     }
     if !body.is_empty() {
         request = request.header(header::CONTENT_TYPE, "application/json");

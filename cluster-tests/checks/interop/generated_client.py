@@ -291,7 +291,7 @@ def advertised() -> None:
     """
     compose = COMPOSE.read_text()
     names = re.findall(r"BROKY_ADVERTISE: (\S+?):", compose)
-    assert len(names) == 3
+    assert len(names) == 5
     for name in names:
         assert not name.endswith(".localhost") and re.search(rf"aliases: \[.*\b{re.escape(name)}\b", compose), name
 

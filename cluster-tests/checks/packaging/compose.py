@@ -332,6 +332,8 @@ def expect_no_loss(cluster: Cluster, name: str) -> None:
 
 def check_users(cluster: Cluster, folder: str) -> Iterator[str]:
     """Five containers with TLS and users, and the renewal of their certificates, as docs/deployment.md has them."""
+    folder = tempfile.mkdtemp(dir=folder)
+
     def shell(script: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(["bash", "-euo", "pipefail", "-c", script], cwd=folder, env=cluster.environment, capture_output=True,
                               text=True, timeout=PATIENCE_SECONDS, check=False)

@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     fn timeout(text: &str) -> Option<Duration> {
-        parse(&HeaderValue::from_str(text).unwrap())
+        parse(&HeaderValue::from_bytes(text.as_bytes()).unwrap())
     }
 
     #[test]
