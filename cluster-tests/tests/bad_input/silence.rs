@@ -54,7 +54,7 @@ async fn silent_connections_keep_nobody_from_the_admin_port() {
     let mut silent = Vec::new();
     for number in 0..SILENT_CONNECTIONS {
         let mut stream = TcpStream::connect(victim.admin()).await.unwrap();
-        let begun = [&b""[..], b"GET /metr", b"PRI * HTTP/2.0\r\n"][usize::from(number) % 3];
+        let begun = [&b""[..], b"GET /metr", b"GET /metrics HTTP/1.1\r\n"][usize::from(number) % 3];
         // Ignore an error: the node closes the oldest connections to accept new ones.
         let _ = stream.write_all(begun).await;
         silent.push(stream);
