@@ -23,7 +23,8 @@ async fn neighbours_that_fill_the_node_cost_a_group_no_scheduled_job() {
     let reminders = Counts { scheduled: 900, ..EMPTY };
     until_counts(&client, reminders).await;
     for name in ["a", "b", "c", "d", "e", "f"] {
-        client.create_group(name, [name]).await.unwrap();
+        // The records of the jobs that the previous neighbour has dropped can still take the room.
+        until("the neighbour exists", async || client.create_group(name, [name]).await, Result::is_ok).await;
         push(&client, (0..260).map(|_| job(name, 50_000))).await;
         let has_saved = |it: &Value| it["received_messages"] == 260 && it["is_stored"] == true;
         until("the neighbour has its jobs", async || report(&node, name).await, has_saved).await;
