@@ -215,7 +215,8 @@ class Broky(Subscriber):
 
     def read(self, count: int, *arguments: str) -> None:
         output = self.broker.output("sub", *arguments, "--quiet", "--format", "%k\\n")
-        expect(f"the messages of sub {arguments}", output.count("\n"), count)
+        # On a full node, a resume also reports the evicted messages of other keys.
+        expect(f"the messages of sub {arguments}", output.count("\n") - output.count("broky: gap: "), count)
 
     def subscribe(self, connections: int, each: int) -> None:
         with self.crowd(connections, PLAIN_OFFER) as links:

@@ -290,7 +290,7 @@ def reference_of(work: Work, side: Side, reports: dict[tuple[str, str], list[Rep
     return min((side.reference, *side.rivals), key=lambda name: medians_of(reports[work.name, name]).get(work.metric, float("inf")))
 
 
-# The sides of each table of docs/benchmarks.md.
+# The sides of each table.
 SUMMARIES = (
     ("copier", "nats", "broky-1x1", "broky-1x7"),
     ("copier", "valkey", "valkey-stream", "nats-ok", "broky-1x7-ok", "broky-1x7-poll"),
