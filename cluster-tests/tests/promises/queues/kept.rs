@@ -24,7 +24,7 @@ async fn neighbours_that_fill_the_node_cost_a_group_no_scheduled_job() {
     until_counts(&client, reminders).await;
     for name in ["a", "b", "c", "d", "e", "f"] {
         // The records of the jobs that the previous neighbour has dropped can still take the room.
-        until("the neighbour exists", async || client.create_group(name, [name]).await, Result::is_ok).await;
+        until("the neighbour exists", async || client.create_group(name, [name]).await, Result::is_ok).await.unwrap();
         push(&client, (0..260).map(|_| job(name, 50_000))).await;
         let has_saved = |it: &Value| it["received_messages"] == 260 && it["is_stored"] == true;
         until("the neighbour has its jobs", async || report(&node, name).await, has_saved).await;
