@@ -106,7 +106,7 @@ impl Allocator<'_> {
         self.config.memory.publish_shortage(self.config.shard, is_short);
     }
 
-    /// Thinning copies too, so it pays what the chore owes. Otherwise a push that cannot wait would do a whole round.
+    /// Thinning copies too, so it lowers the chore's arrears. Otherwise a push that cannot wait would do a whole round.
     /// It leaves the part that slows floods down, and that the next sweep needs.
     pub(super) fn count_thinning(&mut self, bytes: usize) {
         let left_bytes = (OWED_ARENAS_MAX - 1) * self.config.memory.arena_bytes();
