@@ -69,7 +69,7 @@ def need_tool(name: str, package: str | None = None) -> str:
 
 def need_package(package: str, module: str) -> None:
     if not importlib.util.find_spec(module):
-        unavailable(f"the Python package {package} is missing", f"run .ci/run {SCRIPT}")
+        unavailable(f"the Python package {package} is missing", "install it, or run the stage of .ci/run that uses this script")
 
 
 def need_wheel(path: str) -> Path:
