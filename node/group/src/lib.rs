@@ -64,8 +64,8 @@ pub use catalog::{Catalog, Definition, RecordsVBucket};
 pub use clock::{Clock, Elapsed, Pause};
 pub use coordinator::{
     Action, CallId, Coordinator, Deletion, Ends, First, GroupReport, Host, MemberReport, NO_SUCH_GROUP, Note, Patterns,
-    Remains, Settings, Starts, Step, Ticket, UPGRADED_WAIT, farewell, group_name, has_stored_reader, not_upgraded,
-    stored_definitions, vbucket_of,
+    Remains, Settings, Starts, Step, Ticket, UPGRADED_WAIT, Weighed, farewell, group_name, has_stored_reader,
+    not_upgraded, stored_definitions, vbucket_of,
 };
 pub use failure::Failure;
 pub use group::{Glance, Group, Seek, UpdateError};

@@ -117,15 +117,16 @@ impl Shape {
     fn count(self, mut message: &[u8], counts: &mut [usize]) -> Result<(), DecodeError> {
         while !message.is_empty() && !self.0.is_empty() {
             let (number, wire_type) = decode_key(&mut message)?;
-            let mut value = message;
-            skip_field(wire_type, number, &mut message, DecodeContext::default())?;
-            let known = self.0.iter().find(|(own, ..)| *own == number && wire_type == WireType::LengthDelimited);
-            let Some((_, list, inner)) = known else { continue };
+            let Some((value, rest)) = split_delimited(wire_type, message) else {
+                skip_field(wire_type, number, &mut message, DecodeContext::default())?;
+                continue;
+            };
+            message = rest;
+            let Some((_, list, inner)) = self.0.iter().find(|(own, ..)| *own == number) else { continue };
             if let Some(count) = list.and_then(|list| counts.get_mut(list as usize)) {
                 *count += 1;
             }
-            decode_varint(&mut value)?;
-            inner.count(value.split_at(value.len() - message.len()).0, counts)?;
+            inner.count(value, counts)?;
             if matches!(list, Some(List::NewJobs))
                 && let Ok([own, earlier]) =
                     counts.get_disjoint_mut([List::Headers as usize, List::EarlierHeaders as usize])
@@ -136,6 +137,16 @@ impl Shape {
         }
         Ok(())
     }
+}
+
+/// The value of a length-delimited field, and the bytes after it. `None` for another wire type, and for an invalid length,
+/// which `skip_field` rejects.
+fn split_delimited(wire_type: WireType, mut bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    if wire_type != WireType::LengthDelimited {
+        return None;
+    }
+    let len = usize::try_from(decode_varint(&mut bytes).ok()?).ok()?;
+    bytes.split_at_checked(len)
 }
 
 const fn list(number: u32, kind: List) -> (u32, Option<List>, Shape) {

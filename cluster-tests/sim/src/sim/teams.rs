@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broky_delivery::{Quota, is_evictable};
-use broky_group::{CallId, GroupName, vbucket_of};
+use broky_group::{CallId, GroupName, Weighed, vbucket_of};
 use broky_proto::id::{Offset, Token, UserId, VBucketId};
 use broky_proto::system::group_of_jobs;
 use broky_proto::time::Timestamp;
@@ -206,7 +206,8 @@ impl World {
         if rng.chance(300) {
             let Some(to) = self.target(vbucket_of(&GroupName::new(team).unwrap(), self.vbuckets)) else { return };
             let request = enqueue(team, name, payload);
-            let call = self.tell(to.0, |coordinator, host, out| coordinator.open_call(host, request, out));
+            let call =
+                self.tell(to.0, |coordinator, host, out| coordinator.open_call(host, Weighed::new(request)?, out));
             self.teams.open = call.ok().map(|call| Write { team, to, until, kind: Kind::Job(call) });
             return;
         }

@@ -15,7 +15,7 @@ use prost::Message as _;
 use super::Step;
 use super::action::{Action, CallId};
 use super::context::Context;
-use super::request::{Joining, check_access, decode, of_join};
+use super::request::{Joining, Weighed, check_access, of_join};
 use super::seats::{Seats, definition};
 use super::store::Batch;
 use crate::group::Group;
@@ -121,7 +121,7 @@ pub(super) fn handle_request(
     if is_taker && request == farewell() {
         return After::NodeStops;
     }
-    let handled = decode(request).and_then(|request| match request {
+    let handled = Weighed::new(request).and_then(Weighed::decode).and_then(|request| match request {
         _ if is_taker => Err(violation(cx, "a taker sends nothing after its join")),
         Some(Request::Settle(settlements)) => settle(cx, group, id, settlements),
         Some(Request::Credit(credit)) => {

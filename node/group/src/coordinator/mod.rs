@@ -70,7 +70,7 @@ pub use self::records::{has_stored_reader, stored_definitions, vbucket_of};
 pub use self::remains::Remains;
 pub use self::report::{GroupReport, MemberReport};
 use self::request::{Asked, refusal};
-pub use self::request::{First, group_name, not_upgraded};
+pub use self::request::{First, Weighed, group_name, not_upgraded};
 use self::room::Heap;
 use self::running::Running;
 use self::slot::Slot;
@@ -176,7 +176,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// The request is invalid, or this worker cannot run the group. End the call with the refusal.
-    pub fn open_call(&mut self, host: &mut dyn Host, first: Bytes, out: &mut Vec<Action>) -> Result<CallId, Refusal> {
+    pub fn open_call(&mut self, host: &mut dyn Host, first: Weighed, out: &mut Vec<Action>) -> Result<CallId, Refusal> {
         let (name, asked) = Asked::parse(First::decode(first)?, host)?;
         let key = self.slot_for_call(host, &name, out)?;
         let call = self.input(host, key, out, |slot, cx| slot.open_call(cx, asked));

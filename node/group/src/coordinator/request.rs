@@ -90,13 +90,41 @@ pub(super) struct Joining {
     pub(super) subscribed_in: Option<Batch>,
 }
 
+/// An encoded `ConsumeRequest` whose lists are within their limits. Only such a request may be decoded.
+#[derive(Debug)]
+pub struct Weighed {
+    request: Bytes,
+    decoded_bytes: usize,
+}
+
+impl Weighed {
+    /// Counts the lists of a request.
+    ///
+    /// # Errors
+    /// A list is too long, or the bytes are no protobuf.
+    pub fn new(request: Bytes) -> Result<Self, Refusal> {
+        Ok(Self { decoded_bytes: Shape::CONSUME.weigh(&request)?, request })
+    }
+
+    /// About the memory that the request takes when decoded.
+    #[must_use]
+    pub fn decoded_bytes(&self) -> usize {
+        self.decoded_bytes
+    }
+
+    pub(super) fn decode(self) -> Result<Option<Request>, Refusal> {
+        let request = ConsumeRequest::decode(self.request);
+        request.map(|request| request.request).map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))
+    }
+}
+
 impl First {
     /// Decodes a `ConsumeRequest`.
     ///
     /// # Errors
     /// The bytes are no request, or the request cannot open a call.
-    pub fn decode(request: Bytes) -> Result<Self, Refusal> {
-        match decode(request)? {
+    pub fn decode(request: Weighed) -> Result<Self, Refusal> {
+        match request.decode()? {
             Some(Request::Join(join)) => Ok(Self::Join(join)),
             Some(Request::Change(change)) => Ok(Self::Change(change)),
             Some(Request::Jobs(jobs)) => Ok(Self::Jobs(jobs)),
@@ -105,12 +133,6 @@ impl First {
             }
         }
     }
-}
-
-pub(super) fn decode(request: Bytes) -> Result<Option<Request>, Refusal> {
-    Shape::CONSUME.weigh(&request)?;
-    let request = ConsumeRequest::decode(request);
-    request.map(|request| request.request).map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))
 }
 
 impl Asked {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use broky_group::{
     Action, CallId, Clock, Coordinator, Demands, GroupName, GroupShare, Host, Options, Patterns, Settings, ShareRoom,
-    Support,
+    Support, Weighed,
 };
 use broky_proto::error::Refusal;
 use broky_proto::frame::{self, PREFIX_LEN};
@@ -188,7 +188,7 @@ impl Driver {
             ..JobsRequest::default()
         };
         let first = ConsumeRequest { request: Some(Request::Jobs(request)) }.encode_to_vec();
-        self.coordinator.open_call(&mut self.node, first.into(), &mut self.out)
+        self.coordinator.open_call(&mut self.node, Weighed::new(first.into())?, &mut self.out)
     }
 
     fn with_jobs(message: Message) -> Self {
@@ -224,7 +224,7 @@ impl Driver {
     fn call(&mut self, action: JobsAction, request: JobsRequest) -> CallId {
         let request = JobsRequest { group: "q".to_owned(), action: action.into(), stale: true, ..request };
         let first = ConsumeRequest { request: Some(Request::Jobs(request)) }.encode_to_vec();
-        self.coordinator.open_call(&mut self.node, first.into(), &mut self.out).unwrap()
+        self.coordinator.open_call(&mut self.node, Weighed::new(first.into()).unwrap(), &mut self.out).unwrap()
     }
 
     fn answer(&mut self, call: CallId) -> Result<JobsResponse, ErrorCode> {

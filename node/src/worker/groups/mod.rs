@@ -18,14 +18,13 @@ use std::sync::Arc;
 
 use atomic_refcell::AtomicRefCell;
 use broky_group::{
-    Action, CallId, Coordinator, Deletion, GroupName, GroupReport, Host, Options, Settings, ShareRoom, Ticket,
+    Action, CallId, Coordinator, Deletion, GroupName, GroupReport, Host, Options, Settings, ShareRoom, Ticket, Weighed,
     stored_definitions,
 };
 use broky_host::group::share_rooms;
 use broky_host::shard_view::MappedShard;
 use broky_proto::id::Lineage;
 use broky_proto::time::Timestamp;
-use broky_proto::wire::Shape;
 use broky_records::{NodeRoom, ShardView as _};
 pub(crate) use call::{MemberCall, ResponseReceiver};
 use tokio::sync::{Notify, oneshot};
@@ -114,11 +113,11 @@ impl Driver {
     pub(super) fn serve(self, MemberCall { mut requests, responses }: MemberCall) {
         spawn(async move {
             let Some(first) = requests.recv().await else { return };
-            // The coordinator rejects a request that cannot be weighed.
-            let reservation = Reservation::new(Shape::CONSUME.weigh(&first).unwrap_or(0));
-            match reservation
-                .and_then(|_held| self.tell(|coordinator, host, out| coordinator.open_call(host, first, out)))
-            {
+            let opened = Weighed::new(first).and_then(|first| {
+                let _held = Reservation::new(first.decoded_bytes())?;
+                self.tell(|coordinator, host, out| coordinator.open_call(host, first, out))
+            });
+            match opened {
                 Ok(id) => drop(self.0.groups.calls.borrow_mut().insert(id, Call::new(requests, responses))),
                 Err(refusal) => responses.end(refusal),
             }

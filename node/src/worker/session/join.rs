@@ -5,13 +5,12 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use atomic_refcell::AtomicRefCell;
-use broky_group::{First, farewell, group_name, not_upgraded};
+use broky_group::{First, Weighed, farewell, group_name, not_upgraded};
 use broky_proto::error::Refusal;
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::{ConsumeRequest, ConsumeResponse, ErrorCode, JobsAction, Join};
-use broky_proto::wire::Shape;
 use broky_ring::level::Level;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -112,7 +111,8 @@ async fn read(
         let Some(first) = first else {
             return Err(Refusal::new(ErrorCode::ProtocolViolation, "the stream ended without joining a group"));
         };
-        let held = session.hold(Shape::CONSUME.weigh(&first)?)?;
+        let first = Weighed::new(first)?;
+        let held = session.hold(first.decoded_bytes())?;
         let first = First::decode(first)?;
         session.check_coordinator(&first)?;
         let reads = [JobsAction::List, JobsAction::Get, JobsAction::Trail];

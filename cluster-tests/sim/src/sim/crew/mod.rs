@@ -13,7 +13,7 @@ mod worker;
 
 use std::time::{Duration, Instant};
 
-use broky_group::{CallId, GroupName, MemberId, vbucket_of};
+use broky_group::{CallId, GroupName, MemberId, Weighed, vbucket_of};
 use broky_proto::id::VBucketCount;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::consume_request::Request;
@@ -212,7 +212,9 @@ impl World {
 
     fn open_crew_call(&mut self, request: Request) -> Option<(Target, CallId)> {
         let to = self.target(self.crew.rules.vbucket)?;
-        let id = self.tell(to.0, |coordinator, host, out| coordinator.open_call(host, encode(request), out)).ok()?;
+        let id = self
+            .tell(to.0, |coordinator, host, out| coordinator.open_call(host, Weighed::new(encode(request))?, out))
+            .ok()?;
         Some((to, id))
     }
 

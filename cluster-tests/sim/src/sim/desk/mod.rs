@@ -18,7 +18,7 @@ mod workers;
 
 use std::time::{Duration, Instant};
 
-use broky_group::{CallId, MemberId};
+use broky_group::{CallId, MemberId, Weighed};
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::consume_request::Request;
@@ -229,7 +229,7 @@ impl World {
         let Some(to) = self.target(self.desk.queues[queue].vbucket) else { return };
         let request = encode(request(self.wall_clock(to.0)));
         self.say(|| format!("the desk calls {} for group {queue}: {purpose:?}", to.0));
-        let opened = self.tell(to.0, |coordinator, host, out| coordinator.open_call(host, request, out));
+        let opened = self.tell(to.0, |coordinator, host, out| coordinator.open_call(host, Weighed::new(request)?, out));
         let since = self.now();
         self.desk.calls.extend(opened.map(|id| Call { to, id, queue, purpose, since, is_given_up: false }));
     }

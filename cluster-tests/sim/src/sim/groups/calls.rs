@@ -1,6 +1,7 @@
 //! Carries the call of a group member between the worker that has the connection and the worker that coordinates the
 //! group. Both directions pass through the workers' inboxes.
 
+use broky_group::Weighed;
 use bytes::Bytes;
 
 use crate::sim::inbox::{Sender, ToWorker};
@@ -51,7 +52,7 @@ impl World {
             }
             (Some(call), None) => self.tell(at, |coordinator, host, out| coordinator.handle_call_end(host, call, out)),
             (None, Some(first)) => {
-                match self.tell(at, |coordinator, host, out| coordinator.open_call(host, first, out)) {
+                match self.tell(at, |coordinator, host, out| coordinator.open_call(host, Weighed::new(first)?, out)) {
                     Ok(call) => drop(self.worker_mut(at).groups.calls.insert(call, stream)),
                     Err(_) => self.pass_to_member(at, stream, None),
                 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use broky_group::Starts;
+use broky_group::{Starts, Weighed};
 use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::{ConsumeRequest, GroupAction, GroupChange};
 use prost::Message as _;
@@ -55,7 +55,7 @@ impl World {
         };
         let request = ConsumeRequest { request: Some(Request::Change(change)) }.encode_to_vec().into();
         // The operator ignores the response.
-        let _ = self.tell(at, |coordinator, host, out| coordinator.open_call(host, request, out));
+        let _ = self.tell(at, |coordinator, host, out| coordinator.open_call(host, Weighed::new(request)?, out));
     }
 
     /// The start of each vbucket's log. `None` when a vbucket has no leader that runs.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use broky_client::membership::{Decision, Membership, Next};
-use broky_group::{CallId, GroupName, vbucket_of};
+use broky_group::{CallId, GroupName, Weighed, vbucket_of};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::{
@@ -160,7 +160,8 @@ impl World {
         let group = GroupName::new(&self.shop.workers.definition.group).unwrap();
         let Some(to) = self.target(vbucket_of(&group, self.vbuckets)) else { return };
         self.say(|| format!("the shop calls {}: {purpose:?}", to.0));
-        let opened = self.tell(to.0, |coordinator, host, out| coordinator.open_call(host, encode(request), out));
+        let opened =
+            self.tell(to.0, |coordinator, host, out| coordinator.open_call(host, Weighed::new(encode(request))?, out));
         self.shop.workers.calls.extend(opened.map(|id| Call { to, id, since: self.schedule.now(), purpose }));
     }
 
