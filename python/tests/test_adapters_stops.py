@@ -4,6 +4,7 @@ The long stop has shortened times. With `LONG_TESTS=1`, it has the real ones, an
 """
 
 import asyncio
+import os
 import shutil
 import subprocess
 import sys
@@ -17,7 +18,7 @@ from broky.channels import BrokyChannelLayer, _routes
 from broky.testing import find_binary
 from celery.exceptions import BackendGetMetaError, SoftTimeLimitExceeded
 from channels_support import age, event, eventually, in_loop, member, rest
-from conftest import IS_LONG, SECONDS, long_only
+from conftest import IS_LONG, ROOT, SECONDS, long_only
 from test_celery import Shop
 
 from checks.nodes import Cluster
@@ -116,5 +117,5 @@ def test_wrong_clock_of_the_application_expires_nothing(broky_node, offset):
         assert header.sent == [[app.AsyncResult("g0").get()]]
         asyncio.run(chat(BrokyChannelLayer("{broky_node.address}")))
     """
-    subprocess.run(["faketime", "--exclude-monotonic", "-m", "-f", offset, sys.executable, "-c", f"import conftest\n{code}"],
-                   cwd=Path(__file__).parent, check=True, timeout=SECONDS)
+    subprocess.run(["faketime", "--exclude-monotonic", "-m", "-f", offset, sys.executable, "-c", code],
+                   cwd=Path(__file__).parent, env={**os.environ, "PYTHONPATH": str(ROOT / "cluster-tests")}, check=True, timeout=SECONDS)
