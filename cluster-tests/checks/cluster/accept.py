@@ -64,11 +64,17 @@ def random_file_comes_through_unharmed(cluster: Cluster, quick: bool) -> str:
     source, copy = cluster.folder / "random", cluster.folder / "copy"
     with open(source, "wb") as file:
         file.writelines(os.urandom(MIB) for _ in range(size // MIB))
-    with running(cluster), open(source, "rb") as stdin, open(copy, "wb") as stdout:
+    with running(cluster), open(source, "rb") as file, open(copy, "wb") as stdout:
         count = size // 65536
         reader = subscribe(cluster, "file", "--format", "payload", "--count", str(count), stdout=stdout)
         started = time.monotonic()
-        assert cluster.run("push", "file", "--chunk", "raw", "--block-size", "64KiB", "--quiet", stdin=stdin).wait() == 0
+        pusher = cluster.run("push", "file", "--chunk", "raw", "--block-size", "64KiB", "--quiet", stdin=subprocess.PIPE)
+        with pipe(pusher.stdin) as stdin:
+            while part := file.read(MIB):
+                # A reader on a slow disk could lag by all of the node's memory, and would rightly get a gap.
+                wait_for("the reader lags by at most 256 MiB", lambda: file.tell() - copy.stat().st_size <= 256 * MIB)
+                stdin.write(part)
+        assert pusher.wait(60) == 0
         assert reader.wait(60) == 0
         seconds = time.monotonic() - started
         assert digest(source) == digest(copy), "the copy differs"
