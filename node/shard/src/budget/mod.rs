@@ -247,7 +247,7 @@ impl Budget {
         Self { kept_cap_bytes, ..self }
     }
 
-    /// Makes the shards call `report_copy` with the size of each block from which an eviction has copied messages. The allocator
+    /// Makes the shards call `report_copy` with the size of each block that they copy, as for an eviction. The allocator
     /// may keep the memory of the original, and one step of a shard can copy more than the process has left.
     #[must_use]
     pub fn with_copy_report(self, report_copy: fn(usize)) -> Self {

@@ -29,26 +29,32 @@ pub(crate) struct Switch<'a> {
 
 impl Switch<'_> {
     /// Lets readers see a vbucket's log if this node's copy is in sync, and hides the log otherwise.
-    pub(crate) fn show(&mut self, vbucket: VBucketId, out: &mut Outbox) {
+    ///
+    /// Returns true when it has only taken a step towards that. Then make room for the step's copy, and call it again.
+    #[must_use]
+    pub(crate) fn step(&mut self, vbucket: VBucketId, out: &mut Outbox) -> bool {
         let is_in_sync = self.cluster.is_in_sync(vbucket);
         let view = self.feeder.delivery.feed().view(vbucket);
         if is_in_sync == (view.is_ready() && !view.is_relayed()) {
-            return;
+            return false;
         }
         if !is_in_sync {
             let is_read = self.upstreams.wants(vbucket);
-            return self.feeder.delivery.leave_sync(vbucket, is_read, &mut out.woken_parts);
+            self.feeder.delivery.leave_sync(vbucket, is_read, &mut out.woken_parts);
+            return false;
         }
-        if view.is_relayed() {
-            self.return_to_log(vbucket, out);
+        if view.is_relayed() && self.deliver_from_log(vbucket, out) {
+            return true;
         }
         self.feeder.delivery.enter_sync(vbucket, &mut out.woken_parts);
+        false
     }
 
     /// Prepares the switch of readers from relayed messages to this node's log. The log may hold committed messages
-    /// that the relay has not delivered yet. This function delivers them from the log, so that readers miss nothing.
-    fn return_to_log(&mut self, vbucket: VBucketId, out: &mut Outbox) {
-        let Some(log) = self.logs.replica(vbucket).map(|replica| replica.log().clone()) else { return };
+    /// that the relay has not delivered yet. This function delivers one block of them from the log, so that readers miss
+    /// nothing. Returns false when none is left.
+    fn deliver_from_log(&mut self, vbucket: VBucketId, out: &mut Outbox) -> bool {
+        let Some(log) = self.logs.replica(vbucket).map(|replica| replica.log().clone()) else { return false };
         let view = self.feeder.delivery.feed().view(vbucket);
         let seen = view.seen().end();
         let base = self.cluster.first_offset(log.lineage());
@@ -67,22 +73,25 @@ impl Switch<'_> {
                 from = hole.end;
                 continue;
             }
-            let Some((block, next)) = self.copy_of(vbucket, from, hole.start) else {
+            let Some(block) = self.copy_of(vbucket, from, hole.start) else {
                 // The log lacks these messages: notify the readers of a gap.
-                return self.lose_until(vbucket, end, GapReason::Evicted, out);
+                self.lose_until(vbucket, end, GapReason::Evicted, out);
+                return false;
             };
+            self.feeder.config.memory.report_copy(block.framed.len());
             self.feeder.append_relayed(block, out);
-            from = next;
+            return true;
         }
+        false
     }
 
     fn lose_until(&mut self, vbucket: VBucketId, next: Offset, reason: GapReason, out: &mut Outbox) {
         self.feeder.delivery.lose_until(vbucket, next, reason, &mut out.woken_parts);
     }
 
-    /// Copies a vbucket's committed messages in `from..end` into a new block, up to about `RETURN_BYTES`. Returns the
-    /// block, and the offset after its last message. `None` if the log lacks the message at `from`.
-    fn copy_of(&self, vbucket: VBucketId, from: Offset, end: Offset) -> Option<(Block, Offset)> {
+    /// Copies a vbucket's committed messages in `from..end` into a new block, up to about `RETURN_BYTES`.
+    /// `None` if the log lacks the message at `from`.
+    fn copy_of(&self, vbucket: VBucketId, from: Offset, end: Offset) -> Option<Block> {
         let feed = self.feeder.delivery.feed();
         let mut seq = feed.search_from(vbucket, from)?;
         let tail = feed.tail();
@@ -99,7 +108,7 @@ impl Switch<'_> {
             }
             seq = feed.at_or_after(seq.next());
         }
-        Some((part.finish()?, next))
+        part.finish()
     }
 }
 

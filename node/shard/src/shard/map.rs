@@ -81,7 +81,15 @@ impl Shard {
         self.leader().restage(id, &former, &assignment);
         let is_closed = self.roles().lacks_lineage(id);
         self.cluster.set_closed(id, is_closed);
-        self.switch().show(id, out);
+        self.show(id, out);
+    }
+
+    /// Lets readers see the vbucket's log if it is in sync, and hides it otherwise. Readers that return from a relay can lack
+    /// the whole history, so each copy for them needs room.
+    fn show(&mut self, vbucket: VBucketId, out: &mut Outbox) {
+        while self.switch().step(vbucket, out) {
+            self.allocator().enforce_budget(out);
+        }
     }
 
     /// Makes sure that this shard has a replica of the vbucket. A replica of an earlier lineage stays, because it may
@@ -177,7 +185,7 @@ impl Shard {
             if self.leader().has_older_content(vbucket) {
                 self.cluster.note_carried(vbucket);
             }
-            self.switch().show(vbucket, out);
+            self.show(vbucket, out);
         }
         self.relay().rewatch(out);
         self.settle_subscriptions(out);
@@ -186,6 +194,6 @@ impl Shard {
     /// Hides a replica from the readers, before the shard discards its log.
     pub(super) fn close_replica(&mut self, vbucket: VBucketId, out: &mut Outbox) {
         self.cluster.set_closed(vbucket, true);
-        self.switch().show(vbucket, out);
+        self.show(vbucket, out);
     }
 }

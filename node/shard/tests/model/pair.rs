@@ -30,6 +30,8 @@ pub(crate) struct Pair {
     pub(crate) is_old: bool,
     /// Whether the other node misses the values that the leader sends apart from the log.
     pub(crate) loses_values: bool,
+    /// Whether the leader's relay sends nothing.
+    pub(crate) is_relay_stalled: bool,
     cluster: Cluster,
     members: [Member; 2],
     relay: RelayId,
@@ -65,6 +67,7 @@ impl Pair {
             other,
             is_old: false,
             loses_values: false,
+            is_relay_stalled: false,
             cluster,
             members,
             relay,
@@ -194,7 +197,9 @@ impl Pair {
             for (_, frame) in std::mem::take(&mut at_other.to_upstreams) {
                 self.leader.handle_to_upstream(self.relay, decode_to_owner(body(&frame)).unwrap(), at_leader).unwrap();
             }
-            while let Some(frame) = self.leader.poll_relay(self.relay) {
+            while !self.is_relay_stalled
+                && let Some(frame) = self.leader.poll_relay(self.relay)
+            {
                 let mut frame = decode_to_relay(body(&frame)).unwrap();
                 if let (true, to_relay::Frame::Passed(passed)) = (self.is_old, &mut frame) {
                     passed.set_news(News::Unspecified);
