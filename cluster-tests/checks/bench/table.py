@@ -61,7 +61,9 @@ class Line:
 
     @property
     def ratio(self) -> float | None:
-        return self.figures["broky"][self.metric] / self.figures[self.peers[0]][self.metric] if self.peers else None
+        """None without a peer, or when a short run has measured zero for it."""
+        best = self.figures[self.peers[0]][self.metric] if self.peers else 0
+        return self.figures["broky"][self.metric] / best if best else None
 
     def cells(self) -> tuple[str, ...]:
         def cell(name: str) -> str:
