@@ -13,7 +13,7 @@ use crate::process_memory::{Pressure, pressure};
 /// The lowest possible limit on the total size of requests. It applies to nodes with little memory.
 const BYTES_MAX_MIN: usize = 32 << 20;
 /// While the process is short of memory, this limit applies instead. It allows the largest request.
-const PRESSED_BYTES_MAX: usize = 4 << 20;
+pub(super) const PRESSED_BYTES_MAX: usize = 4 << 20;
 /// Requests up to this size keep the usual limit, so that a burst does not lock light clients out.
 const SMALL_BYTES_MAX: usize = 4 << 10;
 

@@ -82,6 +82,12 @@ impl Shard {
         self.admission.held.forwarded_bytes() < self.config.memory.forwarded_bytes_max()
     }
 
+    /// The size of the pushes from other nodes that wait for a follower.
+    #[must_use]
+    pub fn held_forwarded_bytes(&self) -> usize {
+        self.admission.held.forwarded_bytes()
+    }
+
     /// Does the same as [`Shard::push`], with or without the limit for retained values. The request never waits.
     pub fn push_with(
         &mut self,

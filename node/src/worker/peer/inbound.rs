@@ -26,9 +26,11 @@ use super::outbound::poll_message;
 use super::paths::{self, Receiver};
 use super::relay_bodies::{HistoryBody, RelayBody};
 use super::shared::ShareId;
-use super::{FRAME_BYTES_MAX, FrameQueue, Frames, Method, SERIAL, SHARE, STREAM_WINDOW_BYTES};
+use super::{FORWARD_WINDOW_BYTES, FRAME_BYTES_MAX, FrameQueue, Frames, Method, SERIAL, SHARE, STREAM_WINDOW_BYTES};
+use crate::process_memory::{Pressure, pressure};
 use crate::threads::{Movable, spawn};
 use crate::worker::Worker;
+use crate::worker::request_bytes::PRESSED_BYTES_MAX;
 use crate::worker::{Groups, Mqtt};
 
 /// A node opens one stream on each connection.
@@ -84,8 +86,9 @@ impl DataService {
             .max_frame_size(FRAME_BYTES_MAX)
             .max_concurrent_streams(STREAMS_MAX)
             .max_header_list_size(HEADER_BYTES_MAX);
-        let mut server =
-            Server::begin(builder, Movable::new(stream), Window::fixed(STREAM_WINDOW_BYTES), SERVED).await?;
+        // A window cannot shrink, so it starts with the size for forwarded pushes.
+        let window = Window::growing(FORWARD_WINDOW_BYTES, self.worker.peers.windows.clone());
+        let mut server = Server::begin(builder, Movable::new(stream), window, SERVED).await?;
         let mut _link = None;
         loop {
             let next = poll_fn(|cx| {
@@ -99,6 +102,9 @@ impl DataService {
             let Some((request, responder)) = next.await? else { return Ok(()) };
             let method = Method::ALL.into_iter().find(|method| method.path() == request.uri().path());
             server.set_keep_alive(method.map_or(SERVED, Method::served_keep_alive));
+            if method != Some(Method::Forward) {
+                server.widen(STREAM_WINDOW_BYTES);
+            }
             if method == Some(Method::Replicate) {
                 _link = Some(self.worker.peers.dialler.data_links.add(self.from, server.traffic().clone()));
             }
@@ -208,9 +214,17 @@ async fn take_forwards(worker: Arc<Worker>, link: ForwardLink, mut body: Receive
             );
             break;
         }
-        while !worker.shard.read().takes_forwarded() {
+        while !takes_forwarded(&worker) {
             tokio::time::sleep(TICK).await;
         }
     }
     queue.close();
+}
+
+/// Whether to read another forwarded push. The shard's own limit exceeds the margin of a process that is short of memory.
+///
+/// Some pushes pass even then. Their senders may be short of memory too, and only an answer frees theirs.
+fn takes_forwarded(worker: &Worker) -> bool {
+    let shard = worker.shard.read();
+    shard.takes_forwarded() && (shard.held_forwarded_bytes() < PRESSED_BYTES_MAX || pressure() == Pressure::None)
 }

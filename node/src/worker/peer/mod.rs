@@ -83,8 +83,11 @@ const SHARE: &str = "broky-share";
 
 /// The largest HTTP/2 frame. When a gRPC message fits into one frame, the receiver need not reassemble the message.
 const FRAME_BYTES_MAX: u32 = 4 << 20;
-/// The flow-control window of the streams for replication, forwarded pushes and relayed deliveries. It has room for
+/// The flow-control window of the streams for replication and relayed deliveries. It has room for
 /// several blocks. So when a follower has read one block, the next block has already arrived.
 const STREAM_WINDOW_BYTES: u32 = 32 << 20;
+/// The first window for the pushes that another node forwards. A leader stops reading them while its followers are slow, and
+/// then holds this window of each sender.
+const FORWARD_WINDOW_BYTES: u32 = 1 << 20;
 /// The window of a stream for one client. It is small, because many such streams may be open, and their readers may be slow.
 const READER_WINDOW_BYTES: u32 = 256 << 10;

@@ -97,6 +97,12 @@ impl<P: Pings> Keeper<P> {
         self.timer.as_mut().reset(due);
     }
 
+    /// The next poll announces the window.
+    #[cfg(feature = "node")]
+    pub(crate) fn widen(&mut self, bytes: u32) {
+        self.window = Window::fixed(bytes.max(self.window.bytes()));
+    }
+
     /// Call this after each poll of the connection. `announce` must send a new window to the peer.
     pub(crate) fn poll(
         &mut self,

@@ -57,6 +57,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin, B: Buf> Server<S, B> {
         self.keeper.set_keep_alive(keep_alive);
     }
 
+    /// Gives the streams a fixed window of at least this size.
+    pub fn widen(&mut self, bytes: u32) {
+        self.keeper.widen(bytes);
+    }
+
     /// The received traffic of the connection.
     #[must_use]
     pub fn traffic(&self) -> &Traffic {

@@ -96,3 +96,12 @@ async fn bytes_count_as_life_while_the_answer_to_a_ping_waits_for_the_socket() {
     }
     assert!(!running.is_finished());
 }
+
+#[tokio::test]
+async fn reading_gives_way_before_a_fast_sender_has_filled_a_large_window() {
+    let mut stream = Traffic::new(32 << 20).meter(tokio::io::repeat(0));
+    let mut buffer = vec![0; 512 << 10];
+    let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
+    let mut read = || Pin::new(&mut stream).poll_read(&mut cx, &mut tokio::io::ReadBuf::new(&mut buffer)).is_ready();
+    assert_eq!([(); 6].map(|()| read()), [true, true, false, true, true, false]);
+}

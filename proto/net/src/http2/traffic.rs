@@ -2,6 +2,9 @@
 //!
 //! h2 stops reading while a ping or its answer waits for the socket. Behind a large frame on a slow link, that lasts for
 //! seconds. So a blocked write reads a little ahead, and the peer's signs of life still count.
+//!
+//! Otherwise h2 reads until the socket is empty. A fast sender would fill its whole window before a stream's task runs. So the
+//! reading gives way to other tasks after each [`TURN_BYTES`].
 
 use std::io;
 use std::pin::Pin;
@@ -15,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 const AHEAD_BYTES_MAX: usize = 16 << 10;
+const TURN_BYTES: usize = 1 << 20;
 
 /// The received traffic of one connection, including incomplete frames. Clones share the counters.
 #[derive(Clone, Debug)]
@@ -38,6 +42,8 @@ pub(super) struct Metered<S> {
     traffic: Traffic,
     /// The bytes that blocked writes have read.
     ahead: Vec<u8>,
+    /// The bytes that have arrived since the reading last gave way.
+    turn_bytes: usize,
 }
 
 impl Traffic {
@@ -70,7 +76,7 @@ impl Traffic {
     }
 
     pub(super) fn meter<S>(&self, stream: S) -> Metered<S> {
-        Metered { stream, traffic: self.clone(), ahead: Vec::new() }
+        Metered { stream, traffic: self.clone(), ahead: Vec::new(), turn_bytes: 0 }
     }
 
     pub(crate) fn window_bytes(&self) -> u32 {
@@ -110,6 +116,7 @@ impl<S: AsyncRead + Unpin> Metered<S> {
         if out.filled().len() == before {
             return Poll::Ready(Ok(()));
         }
+        self.turn_bytes += out.filled().len() - before;
         self.traffic.note_received(out.filled().len() - before);
         Poll::Ready(Ok(()))
     }
@@ -117,6 +124,11 @@ impl<S: AsyncRead + Unpin> Metered<S> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for Metered<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.turn_bytes >= TURN_BYTES {
+            self.turn_bytes = 0;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         if self.ahead.is_empty() {
             return self.poll_stream(cx, out);
         }
