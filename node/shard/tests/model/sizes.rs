@@ -83,6 +83,17 @@ fn uncommitted_messages_fit_into_the_smallest_node() {
 }
 
 #[test]
+fn uncommitted_messages_fit_into_an_equal_node_whose_history_has_given_way() {
+    let mut pair = Pair::new(LARGE_BYTES);
+    pair.add_follower();
+    let request = request(message("k", 1 << 20));
+    let mut push = || codes(&store(&mut pair.leader, ValueLimit::Enforced, &request, |_| {}, &mut pair.outs[0]));
+    let stored_bytes = (0..).take_while(|_| push() == [Stored]).count() << 20;
+    // The follower keeps half of its memory, and the window of another leader takes an eighth.
+    assert!((LARGE_BYTES / 4..=LARGE_BYTES / 8 * 3 + (2 << 20)).contains(&stored_bytes), "{stored_bytes} bytes");
+}
+
+#[test]
 fn small_node_joins_the_isrs_that_fit_and_the_others_after_a_removal() {
     let mut pair = Pair::with_memories([LARGE_BYTES, MEMORY_BYTES]);
     (0..125).for_each(|number| assert_eq!(pair.push(vec![value(number, VALUE_BYTES)]), [Stored]));
