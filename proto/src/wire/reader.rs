@@ -170,14 +170,17 @@ impl<'a> Reader<'a> {
 /// The length-delimited fields of an encoded message, in their order and with their repeats. Ends at invalid bytes.
 pub fn delimited_fields(message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     let mut reader = Reader::new(message);
-    std::iter::from_fn(move || {
-        loop {
-            match reader.tag().ok()? {
-                (field, LEN) => return Some((field, reader.delimited().ok()?)),
-                (field, wire_type) => reader.skip(field, wire_type).ok()?,
+    std::iter::from_fn(
+        #[inline(always)]
+        move || {
+            loop {
+                match reader.tag().ok()? {
+                    (field, LEN) => return Some((field, reader.delimited().ok()?)),
+                    (field, wire_type) => reader.skip(field, wire_type).ok()?,
+                }
             }
-        }
-    })
+        },
+    )
 }
 
 /// The varint at the start of `bytes`, and its length. The function takes no `&mut Reader`, so that the compiler can

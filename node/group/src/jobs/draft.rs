@@ -85,8 +85,7 @@ impl Draft {
         }
         message.headers.retain(|name, _| !job::HEADERS.contains(&name.as_str()));
         let mut encoded = Vec::with_capacity(message.encoded_len() + name.as_ref().map_or(0, |name| name.len() + 32));
-        // Encoding fails only when the buffer has no room, and a vector grows.
-        let _ = message.encode(&mut encoded);
+        message.encode_raw(&mut encoded);
         let fields = Fields::scan(&encoded).map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))?;
         if fields.has_terms {
             Terms::parse(&encoded, &fields)?.check_delay(&fields, clock.calendar_ns)?;
@@ -185,7 +184,7 @@ impl Job {
         let mut label = Label::default();
         let mut has_cron = false;
         let mut due_ms = None;
-        let fields = self.encoded().filter(|_| self.is_enqueued).into_iter().flat_map(delimited_fields);
+        let fields = delimited_fields(self.encoded().filter(|_| self.is_enqueued).unwrap_or_default());
         for (_, entry) in fields.filter(|(field, _)| *field == HEADERS_FIELD) {
             let mut parts = delimited_fields(entry).map(|(_, part)| part);
             let Some((name, value)) = parts.next().zip(parts.next()) else { continue };

@@ -10,7 +10,7 @@ use broky_proto::error::Refusal;
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::consume_request::Request;
-use broky_proto::v1::{ConsumeRequest, ConsumeResponse, ErrorCode, JobsAction, Join};
+use broky_proto::v1::{ConsumeResponse, ErrorCode, JobsAction, Join};
 use broky_ring::level::Level;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -111,6 +111,7 @@ async fn read(
         let Some(first) = first else {
             return Err(Refusal::new(ErrorCode::ProtocolViolation, "the stream ended without joining a group"));
         };
+        let first_bytes = first.len();
         let first = Weighed::new(first)?;
         let held = session.hold(first.decoded_bytes())?;
         let first = First::decode(first)?;
@@ -119,7 +120,7 @@ async fn read(
         let reader = matches!(&first, First::Jobs(jobs) if reads.contains(&jobs.action())).then(|| session.clone());
         // The send fails only when the call has ended.
         let _ = unanswered.try_send(Box::new(Unanswered { _held: held, audit: session.audit(&first), reader }));
-        join(&session, first, &agent, call, &requests).await?;
+        join(&session, (first, first_bytes), &agent, call, &requests).await?;
         while let Some(request) = next(&mut messages).await? {
             session.check_token()?;
             // A rejected settlement would let finished jobs run again.
@@ -159,7 +160,7 @@ async fn read(
 /// and checks them against the group's definition.
 async fn join(
     session @ Session { worker, user, .. }: &Session,
-    first: First,
+    (first, first_bytes): (First, usize),
     agent: &str,
     call: MemberCall,
     requests: &mpsc::Sender<Bytes>,
@@ -183,10 +184,12 @@ async fn join(
         }
         First::Change(change) => (group_name(&change.group)?, Request::Change(session.admit_change(change)?)),
     };
-    let first = ConsumeRequest { request: Some(request) }.encode_to_vec().into();
+    // An exact size would cost another pass over all jobs. The margin is for the usual rights.
+    let mut first = Vec::with_capacity(first_bytes + 256);
+    request.encode(&mut first);
     // Queue the join request for the coordinator. No task reads the channel yet, but the send cannot block, because the
     // channel is still empty.
-    let _ = requests.send(first).await;
+    let _ = requests.send(first.into()).await;
     Groups::of(worker).pass_call(&group, call)
 }
 
