@@ -380,6 +380,15 @@ impl Budget {
         (self.smaller_bytes().unwrap_or(self.limit_bytes) / self.accounts.len()).max(Self::SHARD_BYTES_MIN) / 2
     }
 
+    /// The uncommitted bytes above which a shard rejects pushes. The window of another leader can still arrive.
+    ///
+    /// Among equal nodes, a small shard keeps room for several of the largest requests. The margin of the process covers those.
+    pub(crate) fn pending_bytes_max(&self) -> usize {
+        let least_bytes =
+            if self.smaller_bytes().is_some() { Self::SHARD_BYTES_MIN / 2 } else { Self::SHARD_BYTES_MIN };
+        (self.uncommitted_bytes_max() / 4 * 3).max(least_bytes)
+    }
+
     pub(crate) fn set_smallest(&self, limit_bytes: usize) {
         self.turnover.smallest_bytes.store(limit_bytes, Relaxed);
     }

@@ -152,9 +152,8 @@ impl Shard {
             return Ok(());
         }
         // No window limits the pushes while a link is missing, and the follower then gets them all at once.
-        // A follower takes them even if its process has only half of its memory left, and a window from another leader too.
         let pending_bytes: usize = self.logs.pending.iter().map(|sealed| sealed.block.framed.len()).sum();
-        if pending_bytes > self.config.memory.uncommitted_bytes_max() / 4 * 3 {
+        if pending_bytes > self.config.memory.pending_bytes_max() {
             return Err("too many messages wait for their replicas".into());
         }
         self.allocator().renew_arena(set, need, out)
