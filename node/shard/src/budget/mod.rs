@@ -380,7 +380,8 @@ impl Budget {
         (self.smaller_bytes().unwrap_or(self.limit_bytes) / self.accounts.len()).max(Self::SHARD_BYTES_MIN) / 2
     }
 
-    /// The uncommitted bytes above which a shard rejects pushes. The window of another leader can still arrive.
+    /// The uncommitted bytes above which a shard rejects the pushes that no window limits.
+    /// The window of another leader can still arrive.
     ///
     /// Among equal nodes, a small shard keeps room for several of the largest requests. The margin of the process covers those.
     pub(crate) fn pending_bytes_max(&self) -> usize {

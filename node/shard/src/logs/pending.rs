@@ -31,6 +31,8 @@ pub(crate) struct Pending {
     blocks: VecDeque<Sealed>,
     /// The sum over `blocks`.
     kept: Kept,
+    /// The size of all blocks.
+    bytes: usize,
     is_uneven: bool,
     /// The arena of each block that was split. Splitting copies the messages and drops the original block. The shard
     /// must report each dropped block with `note_gone`, so that the arena can be reused.
@@ -53,6 +55,7 @@ impl Pending {
 
     #[inline(always)]
     fn insert(&mut self, at: usize, sealed: Sealed) {
+        self.bytes += sealed.block.framed.len();
         self.kept.value_bytes += sealed.kept.value_bytes;
         self.kept.record_bytes += sealed.kept.record_bytes;
         if at == self.blocks.len() { self.blocks.push_back(sealed) } else { self.blocks.insert(at, sealed) }
@@ -61,6 +64,7 @@ impl Pending {
     #[inline(always)]
     fn remove(&mut self, at: usize) -> Option<Sealed> {
         let sealed = if at == 0 { self.blocks.pop_front() } else { self.blocks.remove(at) }?;
+        self.bytes -= sealed.block.framed.len();
         self.kept.value_bytes -= sealed.kept.value_bytes;
         self.kept.record_bytes -= sealed.kept.record_bytes;
         Some(sealed)
@@ -69,6 +73,10 @@ impl Pending {
     /// The retained values and records in all blocks.
     pub(crate) fn kept(&self) -> Kept {
         self.kept
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -105,7 +105,7 @@ impl Shard {
                 self.evict(now, displaced_max(push.entries.len(), bytes_of(push)), out);
             }
         }
-        if let Err(refusal) = self.make_room_for(push, out) {
+        if let Err(refusal) = self.check_uncommitted(value_limit, push).and_then(|()| self.make_room_for(push, out)) {
             let outcome = self.store().refuse(push, &refusal);
             out.replies.push(Reply { ticket, outcome });
             return;
@@ -131,6 +131,24 @@ impl Shard {
         }
     }
 
+    /// Limits a client's push while a member of its ISR has no link. No window holds such a push back, and that follower
+    /// later gets all uncommitted messages at once.
+    #[inline]
+    fn check_uncommitted(&self, value_limit: ValueLimit, push: &Push) -> Result<(), Arc<str>> {
+        if self.logs.pending.is_empty() || self.logs.pending.bytes() <= self.config.memory.pending_bytes_max() {
+            return Ok(());
+        }
+        let lacks_link = |entry: &wire::Entry| {
+            let vbucket = self.config.vbuckets.vbucket_of(entry.token);
+            let mut followers = self.cluster.assignment(vbucket).isr.iter().filter(|it| **it != self.config.me);
+            followers.any(|member| !self.leading.is_live(*member, vbucket))
+        };
+        if value_limit == ValueLimit::Enforced && push.entries.iter().any(lacks_link) {
+            return Err("too many messages wait for their replicas".into());
+        }
+        Ok(())
+    }
+
     /// Makes room for a request in the open blocks to which its messages go.
     fn make_room_for(&mut self, push: &Push, out: &mut Outbox) -> Result<(), Arc<str>> {
         if let Some(set) = self.logs.writers.only() {
@@ -150,11 +168,6 @@ impl Shard {
         }
         if self.logs.writers.open(set).room() >= need {
             return Ok(());
-        }
-        // No window limits the pushes while a link is missing, and the follower then gets them all at once.
-        let pending_bytes: usize = self.logs.pending.iter().map(|sealed| sealed.block.framed.len()).sum();
-        if pending_bytes > self.config.memory.pending_bytes_max() {
-            return Err("too many messages wait for their replicas".into());
         }
         self.allocator().renew_arena(set, need, out)
     }

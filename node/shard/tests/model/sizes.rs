@@ -77,6 +77,7 @@ fn uncommitted_messages_fit_into_the_smallest_node() {
     let mut pair = Pair::with_memories([LARGE_BYTES, MEMORY_BYTES]);
     pair.add_follower();
     pair.leader.set_smallest_memory(MEMORY_BYTES);
+    pair.leader.handle_session_closed(Default::default(), SessionId(0), false);
     let request = request(message("k", 1 << 20));
     let mut push = || codes(&store(&mut pair.leader, ValueLimit::Enforced, &request, |_| {}, &mut pair.outs[0]));
     assert!((0..12).any(|_| push() == [Overloaded]));
@@ -86,11 +87,28 @@ fn uncommitted_messages_fit_into_the_smallest_node() {
 fn uncommitted_messages_fit_into_an_equal_node_whose_history_has_given_way() {
     let mut pair = Pair::new(LARGE_BYTES);
     pair.add_follower();
-    let request = request(message("k", 1 << 20));
-    let mut push = || codes(&store(&mut pair.leader, ValueLimit::Enforced, &request, |_| {}, &mut pair.outs[0]));
-    let stored_bytes = (0..).take_while(|_| push() == [Stored]).count() << 20;
+    pair.leader.handle_session_closed(Default::default(), SessionId(0), false);
+    let mut push =
+        |limit, message| codes(&store(&mut pair.leader, limit, &request(message), |_| {}, &mut pair.outs[0]));
+    let stored_bytes =
+        (0..).take_while(|_| push(ValueLimit::Enforced, message("k", 1 << 20)) == [Stored]).count() << 20;
     // The follower keeps half of its memory, and the window of another leader takes an eighth.
     assert!((LARGE_BYTES / 4..=LARGE_BYTES / 8 * 3 + (2 << 20)).contains(&stored_bytes), "{stored_bytes} bytes");
+    assert_eq!(push(ValueLimit::Ignored, record("g", "cursor", 1 << 20)), [Stored], "broky's own writes pass");
+}
+
+#[test]
+fn uncommitted_messages_reject_no_push_that_a_window_limits() {
+    let mut pair = Pair::new(LARGE_BYTES);
+    pair.add_follower();
+    // As much as the full windows of four leaders. `store` passes the window.
+    let request = request(message("k", 1 << 20));
+    for _ in 0..(LARGE_BYTES / 2) >> 20 {
+        assert_eq!(
+            codes(&store(&mut pair.leader, ValueLimit::Enforced, &request, |_| {}, &mut pair.outs[0])),
+            [Stored]
+        );
+    }
 }
 
 #[test]
