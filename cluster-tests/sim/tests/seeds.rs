@@ -430,6 +430,13 @@ fn follower_catches_up_past_a_spared_hole_before_evicted_blocks() {
 }
 
 #[test]
+fn expired_messages_of_a_copy_that_returns_give_way_first() {
+    for seed in [1_009_002_600, 1_009_004_122] {
+        assert_eq!(sim::run(&Options::of(seed), How::default()).failure, None);
+    }
+}
+
+#[test]
 fn recovery_need_not_keep_a_copy_that_was_dropped_before_the_loss() {
     assert_eq!(sim::run(&Options::of(994_003_076), How::default()).failure, None);
 }

@@ -50,8 +50,8 @@ pub(crate) struct Order {
     awaits_expiry: bool,
     /// Whether the next chance to read the cluster clock must update the rule.
     needs_time: bool,
-    /// Whether the census has used a far earlier time, as after a start or a pause.
-    has_time_jumped: bool,
+    /// Whether the census has used a far earlier time, as after a start or a pause, or has counted other copies as dropped.
+    is_outdated: bool,
     /// The memory that the shard may spare before it gets further messages.
     pub(super) allowance_bytes: usize,
     /// The node's memory that the history leaves to the allocator and the rest of the process. Each census renews it.
@@ -103,10 +103,15 @@ impl Order {
         self.allowance_bytes = self.allowance_bytes.min(SAVED_ALLOWANCE_BYTES_MAX);
     }
 
+    /// Call this when the shard gets or drops a copy.
+    pub(crate) fn note_other_copies(&mut self) {
+        self.is_outdated = true;
+    }
+
     pub(crate) fn offer_time(&mut self, cluster_ns: &dyn Fn() -> i64) {
         if std::mem::take(&mut self.needs_time) {
             let before_ns = std::mem::replace(&mut self.rule.cluster_ns, cluster_ns());
-            self.has_time_jumped = self.rule.cluster_ns.abs_diff(before_ns) > TIME_JUMP_NS;
+            self.is_outdated |= self.rule.cluster_ns.abs_diff(before_ns) > TIME_JUMP_NS;
         }
     }
 
@@ -121,7 +126,7 @@ impl Order {
         let vbuckets = usize::from(config.vbuckets.get());
         let arena_bytes = config.memory.arena_bytes();
         let cheap_bytes = (CHEAP_CENSUS_BYTES_PER_VBUCKET * vbuckets).clamp(arena_bytes / 2, 2 * arena_bytes);
-        self.has_time_jumped || self.changed_bytes >= cheap_bytes.max(CENSUS_BYTES_PER_VBUCKET * vbuckets)
+        self.is_outdated || self.changed_bytes >= cheap_bytes.max(CENSUS_BYTES_PER_VBUCKET * vbuckets)
     }
 
     /// Whether a history of another shard has grown much since the census.
@@ -161,7 +166,7 @@ impl Evictor<'_> {
         }
         order.rule.large_bytes = order.rule.large_bytes.min(order.crowded_bytes.unwrap_or(usize::MAX));
         order.changed_bytes = 0;
-        order.has_time_jumped = false;
+        order.is_outdated = false;
         order.needs_time = order.awaits_expiry;
         self.plan_round();
         memory.publish_census(*shard, self.order.own);

@@ -67,6 +67,9 @@ impl Shard {
         if let Some(arena) = self.logs.writers.assign(id, others) {
             self.memory.close_arena(arena, &self.config.memory);
         }
+        if former.is_held != assignment.is_held {
+            self.memory.order.note_other_copies();
+        }
         let early = self.admission.early.take(id, assignment.epoch);
         if !assignment.is_held {
             self.logs.lose_waiters(id);
