@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 use crate::chaos::{Arena, Scenario};
 use crate::error::HarnessError;
 
+/// A proposal can be faster than the cut. So a short run continues until one was late, for at most this many rounds.
+const ROUNDS_MAX: usize = 20;
+
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "late-add",
     about: "what a leader proposes is held on its way, its follower is bounced, the proposal comes, the leader dies",
@@ -22,7 +25,9 @@ pub(super) const SCENARIO: Scenario = Scenario {
 };
 
 async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
-    while arena.goes_on()? {
+    let mut rounds = 0;
+    while arena.goes_on()? || rounds < ROUNDS_MAX && arena.came_too_late() == 0 {
+        rounds += 1;
         let raft = arena.raft_leader().await;
         let (leader, follower) = ((raft + 1) % 3, (raft + 2) % 3);
         arena.kill(follower)?;
