@@ -437,6 +437,11 @@ fn expired_messages_of_a_copy_that_returns_give_way_first() {
 }
 
 #[test]
+fn mqtt_session_from_an_older_copy_repeats_no_packet_id_on_its_connection() {
+    assert_eq!(sim::run(&Options::of(1_010_007_352), How::default()).failure, None);
+}
+
+#[test]
 fn recovery_need_not_keep_a_copy_that_was_dropped_before_the_loss() {
     assert_eq!(sim::run(&Options::of(994_003_076), How::default()).failure, None);
 }

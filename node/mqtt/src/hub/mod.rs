@@ -146,6 +146,9 @@ impl Hub {
         let session = &mut self.sessions[key];
         session.is_connected = true;
         session.attachment = Some(Attachment { address, terms, received, unwritten_bytes: 0, has_noticed: false });
+        if received > session.delivery {
+            session.end_newer_connection(&mut self.common, received);
+        }
         session.filters.texts().for_each(|text| session.members.add(text));
         session.ask_for_values(&mut self.common);
         session.figures_at = None;

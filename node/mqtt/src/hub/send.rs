@@ -167,6 +167,18 @@ impl MqttSession {
         entries.filter(|entry| hub.pool.of(entry).message.is_notice()).count()
     }
 
+    /// Call this when a recovery has restored records that are older than the connection's last delivery.
+    ///
+    /// Nobody knows how many deliveries since then are open, so the connection ends. The client may keep their packet ids,
+    /// so new deliveries skip them.
+    pub(super) fn end_newer_connection(&mut self, hub: &mut Common, received: u64) {
+        let steps = u64::from(self.id.0).saturating_add(received - self.delivery);
+        self.id = PacketId(u16::try_from((steps - 1) % u64::from(u16::MAX) + 1).unwrap_or(u16::MAX));
+        self.delivery = received;
+        hub.touch(self.key, Kind::Sent);
+        self.signal(hub, Signal::End(Reason::UNAVAILABLE));
+    }
+
     fn next_flight(&mut self, qos: QoS) -> Flight {
         self.delivery += 1;
         let may_collide = self.flights.front().is_some_and(|(oldest, _)| self.delivery - oldest.delivery > 1 << 15);
