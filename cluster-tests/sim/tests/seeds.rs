@@ -118,6 +118,13 @@ fn judge_sees_a_record_that_is_evicted_in_the_step_of_its_commit() {
 }
 
 #[test]
+fn judge_allows_for_a_moved_tail_that_is_evicted_in_the_step_of_its_commit() {
+    for seed in [1_011_000_378, 1_011_003_661] {
+        assert_eq!(sim::run(&Options::of(seed), How::default()).failure, None);
+    }
+}
+
+#[test]
 fn survivor_that_lacks_the_first_election_begins_a_new_lineage() {
     assert_eq!(sim::run(&Options::of(72_001_653), How::default()).failure, None);
 }

@@ -200,7 +200,8 @@ impl World {
         // When a retry arrives very late, the broker has forgotten where it stored the first attempt. The
         // acknowledgement then has no position.
         let Some(place) = place else {
-            if self.checks.offsets.place_of(id).is_none() {
+            let vbucket = self.checks.no_phantom.vbucket_of(id);
+            if self.checks.offsets.place_of(id).is_none() && !self.checks.offsets.presume_unseen(vbucket, id) {
                 self.fail("acked is kept", format!("{id:?} is acknowledged, and no replica has committed it"));
             }
             return;

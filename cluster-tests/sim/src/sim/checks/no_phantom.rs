@@ -22,6 +22,10 @@ impl NoPhantom {
         self.pushed.insert(id, vbucket);
     }
 
+    pub(super) fn vbucket_of(&self, id: MessageId) -> VBucketId {
+        self.pushed[&id]
+    }
+
     pub(super) fn note_rejected(&mut self, id: MessageId) {
         self.rejected.insert(id);
     }

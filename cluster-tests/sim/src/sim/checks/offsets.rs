@@ -3,7 +3,8 @@
 //! The simulator learns the vbucket and offset of a message from acknowledgements, from the replicas' committed logs,
 //! and from deliveries. All three sources must show the same message and the same epoch at an offset.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use broky_proto::id::VBucketId;
 use broky_ring::lineage::STRETCH_BITS;
@@ -16,9 +17,27 @@ use super::{Broken, MessageId, Place, Sight};
 pub(super) struct Offsets {
     placed: BTreeMap<(VBucketId, u64), (MessageId, u64)>,
     at: BTreeMap<(MessageId, u64), (VBucketId, u64)>,
+    /// The offsets that a node has committed and evicted in one step.
+    unseen: Vec<(VBucketId, Range<u64>)>,
+    /// The messages that are taken to be at one of those offsets.
+    presumed: BTreeSet<(VBucketId, MessageId)>,
 }
 
 impl Offsets {
+    pub(super) fn note_unseen(&mut self, vbucket: VBucketId, offsets: Range<u64>) {
+        if !offsets.is_empty() {
+            self.unseen.push((vbucket, offsets));
+        }
+    }
+
+    /// Whether a message without a known place can be at a committed offset that nobody has seen. Each offset excuses one message.
+    pub(super) fn presume_unseen(&mut self, vbucket: VBucketId, id: MessageId) -> bool {
+        self.presumed.insert((vbucket, id));
+        let offsets = self.unseen.iter().filter(|(of, _)| *of == vbucket).flat_map(|(_, offsets)| offsets.clone());
+        let free: BTreeSet<u64> = offsets.filter(|offset| !self.placed.contains_key(&(vbucket, *offset))).collect();
+        self.presumed.iter().filter(|(of, _)| *of == vbucket).count() <= free.len()
+    }
+
     /// Records the vbucket, offset and epoch of a message. Returns false if they were already recorded.
     pub(super) fn note(&mut self, id: MessageId, place: Place) -> Result<bool, Broken> {
         let key = (place.vbucket, place.offset);

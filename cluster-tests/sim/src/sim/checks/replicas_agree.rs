@@ -66,6 +66,8 @@ pub(super) fn look(world: &mut World, worker: WorkerId) -> Result<(), Broken> {
         let from = past_holes(seen.max(log.start().0));
         let held = read(shard, vbucket, lineage, from, end.0);
         world.checks.replicas_agree.0.insert((at, vbucket), end.0);
+        let first = world.metadata.map().first_offset(Lineage(lineage)).0;
+        world.checks.offsets.note_unseen(vbucket, seen.max(first)..from.min(end.0));
         world.record_held(
             at,
             (vbucket, Lineage(lineage)),
