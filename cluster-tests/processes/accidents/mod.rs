@@ -140,6 +140,19 @@ fn forgetting_the_awaited_node_ends_a_recovery_and_the_status_names_the_loss() {
     assert!(outlook["action"].as_str().unwrap().contains("even whole queues"), "{outlook}");
 }
 
+#[test]
+fn status_promises_nothing_while_the_only_complete_copies_are_at_a_node_that_does_not_answer() {
+    let mut site = Site::start(3, Disk::ControlLog, &[]);
+    (0..3).for_each(|at| site.kill(at));
+    site.restart(0);
+    site.restart(1);
+    until("the cluster waits for c", || {
+        let outlook = report(&site.node(0).admin, "/status")?["outlook"].take();
+        assert!(!outlook["data"].as_str().unwrap().starts_with("nothing is lost since"), "{outlook}");
+        (outlook["state"] == "waiting").then_some(())
+    });
+}
+
 /// Node `c` falls silent and leaves the ISRs. Then the two other nodes crash, and wait for it.
 fn leave_the_last_copy_at_silent_c(site: &mut Site) {
     site.silence(&[2]);

@@ -5,11 +5,12 @@
 use std::collections::BTreeSet;
 
 use broky_control::{ClusterStatus, NodeStatus, Side};
-use broky_proto::id::NodeId;
+use broky_proto::id::{Member, NodeId};
 use broky_ring::level::Level;
 use broky_ring::map::{ClusterMap, Liveness, VBucket};
 
 use super::recovery::last_loss;
+use super::shortages::add_sentence;
 use crate::admin::json::Outlook;
 use crate::worker::{Recovered, Recovery};
 
@@ -63,6 +64,19 @@ fn with_losses(mut outlook: Outlook, map: &ClusterMap, finished: Recovered) -> O
         outlook.data += &format!("; earlier, {}", kept(map, finished));
     }
     outlook
+}
+
+/// Adds a warning when no process with a complete copy of some vbucket has answered. Such a process counts as alive for
+/// some seconds after its death, and for longer after a restart of the other nodes.
+pub(super) fn add_silent_holders(outlook: &mut Outlook, map: &ClusterMap, answered: &BTreeSet<Member>) {
+    let is_unheard = |vbucket: &&VBucket| !vbucket.isr.iter().chain(&vbucket.eligible).any(|it| answered.contains(it));
+    let unheard = map.vbuckets().map(|(_, vbucket)| vbucket).filter(is_unheard);
+    let names: Names = unheard.flat_map(holders).map(|node| map.name_of(node).to_owned()).collect();
+    if !names.is_empty() {
+        let names = list(&names, "and");
+        let warning = format!("data may be lost: for some vbuckets, no complete copy answers. They were at {names}");
+        add_sentence(&mut outlook.data, NOTHING_LOST, &warning);
+    }
 }
 
 fn outlook(state: &str, summary: impl Into<String>, data: &str, action: impl Into<String>) -> Outlook {
@@ -259,7 +273,7 @@ pub(crate) fn list<'a>(names: impl IntoIterator<Item = &'a String>, conjunction:
 
 #[cfg(test)]
 mod tests {
-    use broky_proto::id::{Incarnation, Member};
+    use broky_proto::id::Incarnation;
 
     use super::*;
 

@@ -18,6 +18,7 @@ use broky_ring::map::{ClusterMap, Liveness, Node};
 
 use super::events::Kind;
 use super::outlook::NOTHING_LOST;
+use super::shortages::answering_processes;
 use super::{Question, outlook};
 use crate::admin::Admin;
 use crate::admin::json::Outlook;
@@ -177,6 +178,10 @@ impl Admin {
         let mut recovery = Recovery::sum(answers.into_iter().filter_map(|(_, answer)| answer));
         recovery.finished = finished(&map, self.hub.losses.unrecorded(map.losses()), &recovery);
         let mut outlook = outlook::judge(&map, cluster, &recovery);
+        // The other states have their own words for missing copies.
+        if cluster.is_current && cluster.leaderless == 0 {
+            outlook::add_silent_holders(&mut outlook, &map, &answering_processes(&map, &shortages));
+        }
         self.add_shortages(&mut outlook, &map, shortages);
         if outlook.data == NOTHING_LOST {
             outlook.data = past(&map);

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use broky_group::{GroupName, vbucket_of};
 use broky_mqtt::Loss;
-use broky_ring::map::ClusterMap;
+use broky_proto::id::{Member, NodeId};
+use broky_ring::map::{ClusterMap, Node};
 use broky_shard::ShardStats;
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +33,14 @@ pub(super) struct NodeShortages {
     signs: Vec<Sign>,
     /// The mean age of the latest evicted values.
     evicted_after_seconds: Option<f64>,
+    /// The process that answers. A node of 0.6.0 does not name it.
+    process: Option<Member>,
+}
+
+pub(super) fn answering_processes(map: &ClusterMap, answers: &Answers) -> BTreeSet<Member> {
+    let answers: BTreeMap<_, _> = answers.iter().filter_map(|(name, answer)| Some((name, answer.as_ref()?))).collect();
+    let process = |(id, node): (NodeId, &Node)| answers.get(&node.name)?.process.or_else(|| map.alive(id));
+    map.nodes().filter_map(process).collect()
 }
 
 /// The node's counters at the last look.
@@ -91,14 +100,15 @@ impl Admin {
         answers.extend(map.losses().groups().iter().filter_map(|name| {
             let vbucket = map.vbucket(vbucket_of(&GroupName::new(name).ok()?, map.vbucket_count()?))?;
             let node = vbucket.leader.map(|leader| leader.node).or(vbucket.replicas.first().copied())?;
-            let lost = NodeShortages { signs: vec![Cause::QueueLost.sign(name, None)], evicted_after_seconds: None };
+            let lost = NodeShortages { signs: vec![Cause::QueueLost.sign(name, None)], ..NodeShortages::default() };
             Some((map.name_of(node).to_owned(), Some(lost)))
         }));
         add_shortages(outlook, &answers);
     }
 
     pub(super) async fn own_shortages(&self) -> Option<NodeShortages> {
-        Some(self.watch_shortages(&self.ask_workers(ToWorker::Counts).await?))
+        let process = Some(self.control.me()?);
+        Some(NodeShortages { process, ..self.watch_shortages(&self.ask_workers(ToWorker::Counts).await?) })
     }
 
     /// Call this every few seconds, because a shortage is dated by the call that first sees its counter grow.
@@ -127,7 +137,7 @@ impl Admin {
         for quota in self.config.access.quotas().iter().filter(|quota| quota.take_rejection()) {
             self.hub.shortages.note_for(Cause::UserValues, &quota.name, None);
         }
-        NodeShortages { signs: self.hub.shortages.recent(Instant::now()), evicted_after_seconds }
+        NodeShortages { signs: self.hub.shortages.recent(Instant::now()), evicted_after_seconds, process: None }
     }
 
     /// Names a follower for whose room this node rejects writes.
@@ -229,7 +239,7 @@ mod tests {
         let signs = shortages.recent(Instant::now() + Duration::from_hours(23));
         assert_eq!(signs.len(), LOST_NAMES_MAX + 1);
         let mut outlook = Outlook::default();
-        add_shortages(&mut outlook, &[("a".to_owned(), Some(NodeShortages { signs, evicted_after_seconds: None }))]);
+        add_shortages(&mut outlook, &[("a".to_owned(), Some(NodeShortages { signs, ..NodeShortages::default() }))]);
         assert_eq!(outlook.shortages[0].names.len(), LOST_NAMES_MAX);
         assert!(outlook.data.ends_with("997, 998 and more)"), "{}", outlook.data);
         assert!(shortages.recent(Instant::now() + Duration::from_hours(24)).is_empty());
@@ -246,7 +256,7 @@ mod tests {
             add_shortages(&mut outlook, &answers);
             (outlook.state, outlook.summary.contains("a did not answer"))
         };
-        let full = NodeShortages { signs: vec![Cause::Values.sign("", None)], evicted_after_seconds: None };
+        let full = NodeShortages { signs: vec![Cause::Values.sign("", None)], ..NodeShortages::default() };
         assert_eq!(judge(Duration::ZERO, Some(full)), ("full".to_owned(), false));
         assert_eq!(judge(ANSWER_KEPT_FOR / 2, None), ("full".to_owned(), true));
         assert_eq!(judge(ANSWER_KEPT_FOR, None), ("well".to_owned(), true));
