@@ -140,7 +140,8 @@ fn show(overview: &Overview, load: Option<&LoadReport>, before: Option<&Overview
     let leader = printable(raft.leader.as_deref().unwrap_or("none"));
     let _ = writeln!(text, "broky, as {} sees it; raft leader: {leader}", printable(&overview.node));
     if let Some(outlook) = overview.outlook.as_ref().filter(|outlook| {
-        outlook.state != "well" || !outlook.shortages.is_empty() || outlook.evicted_after_seconds.is_some()
+        let has_signs = !outlook.shortages.is_empty() || outlook.evicted_after_seconds.is_some();
+        outlook.state != "well" || has_signs || !outlook.silent.is_empty()
     }) {
         text += &super::status::show_outlook(outlook);
     }

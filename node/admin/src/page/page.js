@@ -56,7 +56,8 @@ function judge({ cluster, outlook, nodes, groups, groups_omitted: omitted }) {
   const isTroubled = outlook ? outlook.state !== "well" : !cluster.is_current || cluster.under_replicated > 0;
   if (isTroubled) faults.push(outlook?.summary ?? "copies or nodes are missing");
   else faults.push(...(outlook?.shortages ?? []).map(({ summary }) => summary));
-  $("outlook").hidden = !(outlook && (isTroubled || outlook.shortages?.length || Number.isFinite(outlook.evicted_after_seconds)));
+  const hasSigns = outlook?.shortages?.length || outlook?.silent?.length || Number.isFinite(outlook?.evicted_after_seconds);
+  $("outlook").hidden = !(outlook && (isTroubled || hasSigns));
   const [data, since] = (outlook?.data ?? "").split(/ (?=since the founding)/);
   const words = { ...outlook, data, since };
   for (const field of ["data", "since", "next_failure", "action"]) fill($(`outlook-${field}`), words[field] ?? "");

@@ -74,7 +74,7 @@ pub(super) fn add_silent_holders(outlook: &mut Outlook, map: &ClusterMap, answer
     let names: Names = unheard.flat_map(holders).map(|node| map.name_of(node).to_owned()).collect();
     if !names.is_empty() {
         let names = list(&names, "and");
-        let warning = format!("data may be lost: for some vbuckets, no complete copy answers. They were at {names}");
+        let warning = format!("unknown: for some vbuckets, no complete copy answers. They were at {names}");
         add_sentence(&mut outlook.data, NOTHING_LOST, &warning);
     }
 }
