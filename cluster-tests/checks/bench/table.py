@@ -190,7 +190,12 @@ def measure_load(load: Load, options: Namespace) -> Iterator[Line]:
             return figures
 
         def best_flags(name: str) -> str:
-            rates = {more: turn(name, more)["rate"] for more in load.tries.get(name, ())}
+            rates = {}
+            for more in load.tries.get(name, ()):
+                try:
+                    rates[more] = turn(name, more)["rate"]
+                except AssertionError as error:  # JetStream 2.9 can repeat and reorder messages with a large window
+                    say(f"table: {name} fails with {more}, so it gets other flags: {error}")
             return max(rates, key=lambda more: rates[more], default="")
 
         best = {name: best_flags(name) for name in brokers}
