@@ -18,7 +18,6 @@ from checks.script import plain_parser
 Row = dict[str, Any]  # one of "rows" in the file that scripts/compare writes
 
 WIDTH, ROW, TOP, LABEL, VALUE = 860, 26, 64, 250, 190
-BAR = WIDTH - LABEL - VALUE
 
 # Mid tones that hold on white and on black; viewers that tell their colour scheme get better ones.
 STYLE = """
@@ -42,8 +41,13 @@ def figure(value: float | None, metric: str) -> str:
     return f"{value / 1e6:.2f} M/s" if value >= 1e6 else f"{value / 1e3:,.1f} k/s"
 
 
+def show_ratio(ratio: float) -> str:
+    return f"{ratio:.2f}" if ratio >= 0.01 else "below 0.01"
+
+
 class Drawing:
-    def __init__(self) -> None:
+    def __init__(self, label_width: int = LABEL, value_width: int = VALUE) -> None:
+        self.left, self.right = label_width, WIDTH - value_width
         self.parts: list[str] = []
         self.y = TOP
 
@@ -60,7 +64,7 @@ class Drawing:
         longest = max(max(row["ratio"] or 0, 1) for row in rows) * 1.08
 
         def place(ratio: float) -> float:
-            return float(LABEL + BAR * ratio / longest)
+            return float(self.left + (self.right - self.left) * ratio / longest)
 
         self.text(16, self.y, head, kind="head")
         self.y += 10
@@ -68,18 +72,18 @@ class Drawing:
         for row in rows:
             self.row(row, place)
         self.line(place(1), top, self.y + 2, "one")
-        self.line(LABEL, top, self.y + 2, "line")
+        self.line(self.left, top, self.y + 2, "line")
         self.text(place(1), self.y + 15, "1x", anchor="middle")
         self.y += 44
 
     def row(self, row: Row, place: Callable[[float], float]) -> None:
         ratio, y = row["ratio"] or 0, self.y
-        self.text(LABEL - 10, y + 17, row["label"], anchor="end")
-        self.parts.append(f'<rect x="{LABEL}" y="{y + 5}" width="{place(ratio) - LABEL:.1f}" height="{ROW - 10}" '
+        self.text(self.left - 10, y + 17, row["label"], anchor="end")
+        self.parts.append(f'<rect x="{self.left}" y="{y + 5}" width="{place(ratio) - self.left:.1f}" height="{ROW - 10}" '
                           'rx="2" class="bar"/>')
         figures = " : ".join(figure(row[side], row["metric"]) for side in ("broky_median", "reference_median") if side in row)
-        times = f"{row['ratio']:.2f}x" if row["ratio"] else "-"
-        self.text(WIDTH - VALUE + 12, y + 17, f"{times}  {figures}")
+        times = f"{show_ratio(row['ratio'])}x" if row["ratio"] else "-"
+        self.text(self.right + 12, y + 17, f"{times}  {figures}")
         self.y += ROW
 
     def svg(self, title: str, note: str) -> str:

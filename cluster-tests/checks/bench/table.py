@@ -30,7 +30,7 @@ from pathlib import Path
 from checks.bench import failover, scenes, single, stock
 from checks.bench.brokers import Broker, need_valkey
 from checks.bench.neighbours import fill
-from checks.bench.plot import Drawing
+from checks.bench.plot import Drawing, show_ratio
 from checks.bench.replicated import version_of
 from checks.bench.runs import machine, say
 from checks.bench.tables import table
@@ -71,7 +71,7 @@ class Line:
 
         peers = [f"{NAMES[name]}: {cell(name)}" for name in self.peers] or [""]
         cpu = [self.figures[name].get("cpu_us") for name in ("broky", *self.peers[:1]) if self.metric != "cpu_us"]
-        return (self.label, cell("broky"), peers[0], f"{self.ratio:.2f}" if self.ratio else "", "; ".join(peers[1:]), cell("copier"),
+        return (self.label, cell("broky"), peers[0], show_ratio(self.ratio) if self.ratio else "", "; ".join(peers[1:]), cell("copier"),
                 "; ".join(f"{time:,.2f} us" for time in cpu if time))
 
 
@@ -256,8 +256,8 @@ def text_of(lines: list[Line], options: Namespace) -> str:
 
 
 def picture_of(lines: list[Line]) -> str:
-    drawing = Drawing()
+    drawing = Drawing(label_width=430, value_width=100)
     for is_rate, head in ((True, "rates (longer is better)"), (False, "times (shorter is better)")):
-        drawing.section(head, [{"label": line.label.split(":")[0].split(", which")[0].split(";")[0][:42], "ratio": line.ratio}
+        drawing.section(head, [{"label": line.label.split(";")[0].removesuffix(" / p99"), "ratio": line.ratio}
                                for line in lines if line.ratio and (line.metric == "rate") == is_rate])
     return drawing.svg("broky as a multiple of its best peer", "The table has the figures.")
