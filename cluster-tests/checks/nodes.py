@@ -26,6 +26,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import cache
 from http.client import HTTPException
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
 MIB = 1 << 20
 # Flags for a small node in the shape that users run.
 FOUR_WORKERS = ("--workers", "4", "--memory", "64MiB")
+THROW_AWAY = {"BROKY_DATA_DIR": "none", "BROKY_SAVE_ON_STOP": "false", "BROKY_FOUND_AT_ONCE": "true"}
 STALL_SECONDS = 0.5
 PORTS = range(8000, 10_000)
 # Byte N of this file is the lock of port N. The path ignores TMPDIR, because all scripts of a machine must share the file.
@@ -356,6 +358,14 @@ class Processes:
         return process
 
 
+@cache
+def throw_away_variables(binary: str) -> dict[str, str]:
+    """With these variables, a node has a data directory and saves only when its flags say so."""
+    # Releases up to 0.7.0 need no variable, and would make a folder named `none`.
+    has_default = "XDG_STATE_HOME" in subprocess.check_output([binary, "serve", "--help"], text=True)
+    return THROW_AWAY if has_default else {}
+
+
 class Node(Server):
     """A `broky serve`. It keeps its addresses when it starts again, also with another `binary` or other `flags`."""
 
@@ -369,6 +379,7 @@ class Node(Server):
     def start(self, **options: Any) -> None:
         listen = ["--listen", self.address, "--peer-listen", self.peer, "--admin-listen", self.admin_listen]
         self.command = [self.binary, "serve", "--name", self.name, *listen, *self.flags]
+        options["env"] = {**options.get("env", os.environ), **throw_away_variables(self.binary)}
         super().start(**options)
 
     def get(self, path: str, seconds: float = 5) -> str | None:

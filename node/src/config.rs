@@ -67,6 +67,9 @@ pub struct NodeConfig {
     /// The replication factor of each vbucket (default 3), and the minimum number of in-sync replicas for a commit
     /// (default 2). Applies only when this node founds the cluster.
     pub copies: Copies,
+    /// Whether a node that would found a cluster alone first waits for a call from its earlier cluster. That takes almost a
+    /// second. Default: no.
+    pub awaits_call: bool,
     /// The name of the node's cluster. Nodes with different names never join one another. Default: empty, which fits every name.
     pub cluster_name: String,
     /// The node's zone: a failure domain, such as a rack. The cluster spreads the replicas of a vbucket over as many
@@ -151,6 +154,7 @@ impl NodeConfig {
             vbuckets: VBucketCount::DEFAULT,
             join: Vec::new(),
             expect: None,
+            awaits_call: false,
             copies: Copies::DEFAULT,
             cluster_name: String::new(),
             zone: String::new(),

@@ -252,6 +252,7 @@ fn control_config(
         zone: Zone(config.zone.clone()),
         join: config.join.clone(),
         expect: config.expect,
+        awaits_call: config.awaits_call,
         copies: config.copies,
         vbuckets: config.vbuckets,
         message_bytes_max: config.message_bytes_max,

@@ -39,7 +39,7 @@ impl BackupArgs {
 
 #[derive(Debug, clap::Args)]
 pub struct RestoreArgs {
-    /// The file from `broky backup`, or a kept file of `--save-on-stop`. It is checked before anything is restored.
+    /// The file from `broky backup`, or a kept file of a planned stop. It is checked before anything is restored.
     pub file: PathBuf,
     #[command(flatten)]
     pub nodes: NodeFlags,

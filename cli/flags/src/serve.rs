@@ -12,6 +12,9 @@ const ADDR: Setting<SocketAddr> = Setting(parse_listen);
 const SIZE: Setting<usize> = Setting(parse_bytes);
 const TIME: Setting<Duration> = Setting(parse_time);
 
+/// The value of `--data-dir` for a node without a data directory.
+pub const NO_DATA_DIR: &str = "none";
+
 #[derive(Debug, clap::Args)]
 pub struct ServeArgs {
     /// The node's name. Default: the host's name.
@@ -67,13 +70,15 @@ pub struct ServeArgs {
     /// Failure domain of this node, such as a rack. Copies are kept in distinct zones.
     #[arg(long, env = "BROKY_ZONE", value_name = "Z", default_value = "", value_parser = TEXT)]
     pub zone: String,
-    /// Folder for the raft log with the cluster's metadata. Default: the log is in memory.
+    /// Folder for the cluster's metadata, and for the data that a planned stop saves. `none` gives a throw-away node.
+    /// Default: `broky/NAME-PORT` in `$XDG_STATE_HOME`, or in `~/.local/state`.
     #[arg(long, env = "BROKY_DATA_DIR", value_name = "DIR", value_parser = path())]
     pub data_dir: Option<PathBuf>,
-    /// At a clean stop, write the values, groups and messages to --data-dir. The next start loads them. Without this flag,
-    /// no message touches a disk.
-    #[arg(long, env = "BROKY_SAVE_ON_STOP", value_parser = SWITCH)]
-    pub save_on_stop: bool,
+    /// At a planned stop, write the values, groups and messages to --data-dir. The next start loads them. With `false`, no
+    /// message touches a disk. Default: true.
+    #[arg(long, env = "BROKY_SAVE_ON_STOP", value_name = "BOOL", value_parser = SWITCH)]
+    #[arg(num_args = 0..=1, default_missing_value = "true")]
+    pub save_on_stop: Option<bool>,
     /// Rebuild a dead node's copies elsewhere after this many seconds. The node then leaves, unless its vote is needed.
     #[arg(long, env = "BROKY_DEAD_AFTER", value_name = "SECONDS", default_value_t = 300, value_parser = number::<u64>())]
     pub dead_after: u64,
@@ -131,6 +136,9 @@ pub struct ServeArgs {
     /// For tests: keep moving the workers between threads, whatever the load.
     #[arg(long, env = "BROKY_ALWAYS_MOVE", hide = true, value_parser = SWITCH)]
     pub always_move: bool,
+    /// For a node on ports that no cluster knows: found a cluster without waiting for a call from an earlier one.
+    #[arg(long, env = "BROKY_FOUND_AT_ONCE", hide = true, value_parser = SWITCH)]
+    pub found_at_once: bool,
     /// Stop when stdin ends. With a pipe from the parent process, the node stops when the parent exits or is killed.
     #[arg(long, hide = true)]
     pub stop_with_stdin: bool,

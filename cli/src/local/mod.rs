@@ -255,6 +255,7 @@ impl LocalNode {
         }
         command.envs(setup.mark.iter().map(|mark| (mark, "1")));
         command.args(["serve", "--stop-with-stdin", "--name", &self.name, "--join", join]);
+        command.args(["--data-dir", "none", "--found-at-once"]);
         command.args(["--expect", &setup.nodes.to_string(), "--advertise", &self.client.ip().to_string()]);
         let listen = SocketAddr::new(self.peer.ip(), self.client.port());
         command.args(["--listen", &listen.to_string(), "--peer-listen", &self.peer.to_string()]);

@@ -1,5 +1,6 @@
 //! `broky serve`: checks the settings, runs a node, and stops it on a signal.
 
+mod directory;
 pub(crate) mod logging;
 
 use std::io;
@@ -50,6 +51,8 @@ pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
     let mut config = config(args, tls)?;
     config.tls = node_tls(args, tls, &config.name)?;
     logging::start(args.log.as_deref());
+    log_directory(&config);
+    let save_to = config.data_dir.clone().filter(|_| config.saves_on_stop);
     if let Some(file) = &args.access {
         config.access = Arc::new(Access::new(file.clone()).context("--access").or_exit(CONFIG)?);
     }
@@ -93,12 +96,19 @@ pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
     tracing::info!(target: LOG_TARGET, "node stopping");
     // The side of a split that ends has the last copies of its writes.
     let is_planned = outcome.is_ok() || is_abandoned;
-    if let Some(directory) = args.data_dir.as_ref().filter(|_| args.save_on_stop && is_planned) {
-        node.stop_and_save(directory).context("--save-on-stop: nothing is saved").or_exit(IO_ERROR)?;
+    if let Some(directory) = save_to.filter(|_| is_planned) {
+        node.stop_and_save(&directory).context("--save-on-stop: nothing is saved").or_exit(IO_ERROR)?;
         return outcome;
     }
     node.stop();
     outcome
+}
+
+fn log_directory(config: &NodeConfig) {
+    let Some(directory) = &config.data_dir else {
+        return tracing::info!(target: LOG_TARGET, "no data directory: this node keeps nothing when it stops");
+    };
+    tracing::info!(target: LOG_TARGET, path = %directory.display(), saves_on_stop = config.saves_on_stop, "data directory");
 }
 
 /// Adds the exit code to the error of a failed start. Errors that a restart cannot fix get distinct codes, so that a
@@ -114,6 +124,9 @@ fn not_started(error: StartError) -> anyhow::Error {
         | StartError::Stopped
         | StartError::System { .. } => CONFIG,
     };
+    if matches!(error, StartError::Control(_) | StartError::Storage(_)) {
+        return fail(code, format!("{:#}. {}", anyhow::Error::from(error), directory::CURES));
+    }
     Failure { code, error: error.into() }.into()
 }
 
@@ -122,6 +135,7 @@ fn code_of_end(end: &End) -> u8 {
     match end {
         End::Replaced { .. } | End::Forgotten { .. } | End::Retired { .. } | End::Refused(_) => NOT_PERMITTED,
         End::Storage(_) => IO_ERROR,
+        End::OtherCluster { .. } => CONFIG,
         // A restart helps, because the node then registers again.
         End::Lost { .. } | End::Abandoned => FAILED,
     }
@@ -207,8 +221,9 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     config.copies = copies;
     config.cluster_name = args.cluster.clone();
     config.zone = args.zone.clone();
-    config.data_dir = args.data_dir.clone();
-    if args.save_on_stop && args.data_dir.is_some() {
+    config.awaits_call = !args.found_at_once;
+    config.data_dir = directory::choose(args, &config.name)?;
+    if args.save_on_stop != Some(false) && config.data_dir.is_some() {
         config.saves_on_stop = true;
         config.stop_timeout = STOP_BEFORE_SAVE;
     }
@@ -278,10 +293,8 @@ fn cluster_faults(args: &ServeArgs, copies: Copies) -> Vec<String> {
     if args.cluster.len() > NAME_BYTES_MAX {
         faults.push(format!("--cluster is longer than {NAME_BYTES_MAX} bytes"));
     }
-    // The compose file and the systemd unit set both variables. An empty one turns their directory off, and so the saving.
-    let is_turned_off = std::env::var_os("BROKY_DATA_DIR").is_some_and(|directory| directory.is_empty());
-    if args.save_on_stop && args.data_dir.is_none() && !is_turned_off {
-        faults.push("--save-on-stop needs --data-dir".to_owned());
+    if args.save_on_stop == Some(true) && directory::is_turned_off(args) {
+        faults.push("--save-on-stop needs a folder, but --data-dir is none".to_owned());
     }
     if args.dead_after == 0 {
         faults.push("--dead-after must be at least 1 second".to_owned());

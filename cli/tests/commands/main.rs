@@ -10,6 +10,7 @@ mod blocked;
 #[cfg(target_os = "linux")]
 mod chaos;
 mod closed_readers;
+mod data_directory;
 mod demo;
 mod ends;
 mod enqueue;

@@ -42,6 +42,7 @@ fn blanks_and_empty_elements_in_variables_are_ignored() {
             ("BROKY_PEER_LISTEN", &peer),
             ("BROKY_ADMIN_LISTEN", &admin),
             ("BROKY_JOIN", &join),
+            ("BROKY_DATA_DIR", " none "),
             ("BROKY_EXPECT", " 2 "),
             ("BROKY_MEMORY", " 32 MiB "),
             ("BROKY_WORKERS", " 2 "),

@@ -37,6 +37,7 @@ impl LocalNode {
         }
         // Set the program name to `broky`. Under the name of a tool, the child would run that tool instead of `serve`.
         command.arg0("broky").args(["serve", "--name", "local", "--replicas", "1", "--stop-with-stdin"]);
+        command.args(["--data-dir", "none", "--found-at-once"]);
         command.args([
             format!("--listen={client}"),
             format!("--peer-listen={peer}"),

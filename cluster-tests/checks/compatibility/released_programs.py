@@ -17,6 +17,7 @@ runs the release's scripts there, one after another:
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -24,7 +25,7 @@ from functools import cached_property
 from pathlib import Path
 
 from checks.clients.languages import run
-from checks.nodes import Cluster, Processes
+from checks.nodes import THROW_AWAY, Cluster, Processes
 from checks.script import RELEASES, ROOT, new_parser, released_source, run_part
 
 PARTS = ("go", "clients", "rust", "workers", "python", "jobs", "recipes")
@@ -65,12 +66,21 @@ def main() -> None:
     sys.exit(0 if all(passed) else 1)
 
 
+def throw_away_program(binary: str, path: Path) -> str:
+    """Writes a script that runs the binary. Its nodes keep only the files that their flags ask for, as the release expects."""
+    variables = [f"{name}={value}" for name, value in THROW_AWAY.items()]
+    path.parent.mkdir()
+    path.write_text(f'#!/bin/sh\nexport {shlex.join(variables)}\nexec {shlex.quote(binary)} "$@"\n')
+    path.chmod(0o755)
+    return str(path)
+
+
 class Release:
     """A copy of the last release with today's packages. Each part is a method."""
 
     def __init__(self, owner: Processes, binary: str, wheel: Path) -> None:
         self.owner = owner
-        self.binary = binary
+        self.binary = throw_away_program(binary, owner.folder / "program/broky")
         self.wheel = wheel
         self.root = owner.folder / "release"
         source = released_source(RELEASES[-1])

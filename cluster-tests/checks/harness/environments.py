@@ -161,7 +161,7 @@ def run_tests(machine: Machine, name: str, command: str) -> str:
         for _ in range(environment.busy_loops):
             beside.spawn(["sh", "-c", "while :; do :; done"])
         if environment.has_node:
-            beside.spawn([*inside, *machine.command("target/debug/broky serve", {})], cwd=machine.source)
+            beside.spawn([*inside, *machine.command("target/debug/broky serve --data-dir none", {})], cwd=machine.source)
             ready = [*inside, str(machine.source / "target/debug/broky"), "status", "--ready"]
             wait_for("the node on the default ports", lambda: subprocess.run(ready, capture_output=True, check=False).returncode == 0)
         prefix = [*inside, *CONTAINED, *environment.prefix]

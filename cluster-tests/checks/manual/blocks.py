@@ -66,13 +66,17 @@ def taken_ports(ports: Iterable[int]) -> list[int]:
 
 
 class Shell:
-    """An interactive bash on a terminal of its own. After a failed command, it prints `failed with`."""
+    """An interactive bash on a terminal of its own. After a failed command, it prints `failed with`.
+
+    Its nodes keep their data below `folder`.
+    """
 
     def __init__(self, folder: Path, variables: Mapping[str, str], block_seconds: float) -> None:
         self.block_seconds = block_seconds
         environment = {name: value for name, value in os.environ.items() if not name.startswith("BROKY_")}
         # With it, Python writes a line in parts, and the output of another program can get between them.
         environment.pop("PYTHONUNBUFFERED", None)
+        environment["XDG_STATE_HOME"] = str(folder / "state")
         self.terminal, its_side = os.openpty()
         settings = termios.tcgetattr(its_side)
         settings[3] &= ~termios.ECHO

@@ -253,10 +253,12 @@ fn survivor_stops_before_it_has_joined(world: &mut World) -> Outcome {
     Ok(())
 }
 
-/// The first node has no `--join`, as after growing from one node. It restarts, and founds a second cluster.
+/// The first node has no `--join`, as after growing from one node. It restarts, misses the calls of its cluster, and founds
+/// a second one.
 fn first_node_restarts_alone(world: &mut World) -> Outcome {
     let join = std::mem::take(&mut world.seats[0].config.join);
     world.seats[0].config.expect = None;
+    world.seats[0].config.awaits_call = false;
     restart(world, &[0])?;
     world.seats[0].config.join = join;
     await_split(world)
@@ -291,6 +293,7 @@ fn each_half_founds_a_cluster(world: &mut World) -> Outcome {
 fn rival_moves_to_another_machine(world: &mut World) -> Outcome {
     world.seats[0].config.join.clear();
     world.seats[0].config.expect = None;
+    world.seats[0].config.awaits_call = false;
     lose(world, &[0])?;
     await_split(world)?;
     let hub = vec![world.seats[0].config.addresses.peer.clone()];

@@ -205,18 +205,23 @@ impl World {
     }
 
     /// Whether the operator has given up the process's generation, or has started a release that is too old.
+    /// A refused namesake also starts again, until the operator has stopped the other process.
     fn is_due_to_restart(&self, at: usize, end: &End) -> bool {
         let level = self.seats[at].config.level;
         match end {
             End::Abandoned => self.ledger.abandoned.contains(&self.process(at).unwrap().status().generation),
             // A founder has its level before it has registered.
-            End::Refused(_) => {
-                self.ledger.maps.values().any(|map| map.level() > level)
+            End::Refused(reason) => {
+                reason.contains("another --name") && self.has_namesake(at)
+                    || self.ledger.maps.values().any(|map| map.level() > level)
                     || self.processes().any(|process| process.map().level() > level)
             }
-            End::Replaced { .. } | End::Forgotten { .. } | End::Lost { .. } | End::Storage(_) | End::Retired { .. } => {
-                false
-            }
+            End::Replaced { .. }
+            | End::Forgotten { .. }
+            | End::Lost { .. }
+            | End::Storage(_)
+            | End::Retired { .. }
+            | End::OtherCluster { .. } => false,
         }
     }
 

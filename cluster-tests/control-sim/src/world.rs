@@ -130,6 +130,7 @@ impl World {
             zone: Zone::default(),
             join: Vec::new(),
             expect: Some(u16::try_from(self.shape.expect).unwrap()),
+            awaits_call: true,
             copies: self.shape.copies,
             vbuckets: VBucketCount::new(self.shape.vbuckets).unwrap(),
             message_bytes_max: 1 << 20,

@@ -25,7 +25,7 @@ pub struct NodeSpec {
     pub join: Vec<SocketAddr>,
     /// The number of nodes that found a cluster together, `--expect`.
     pub expect: Option<usize>,
-    /// `--data-dir`.
+    /// `--data-dir`. With `None`, the node has none. It saves there only with `--save-on-stop` among the flags.
     pub data_dir: Option<PathBuf>,
     /// `--zone`.
     pub zone: Option<String>,
@@ -81,6 +81,7 @@ impl NodeSpec {
     #[must_use]
     pub fn arguments(&self) -> Vec<String> {
         let join: Vec<_> = self.join.iter().map(SocketAddr::to_string).collect();
+        let data_dir = self.data_dir.as_ref().map_or("none".to_owned(), |path| path.display().to_string());
         let fields = [
             ("--name", self.name.clone()),
             ("--listen", Some(self.client.to_string())),
@@ -88,13 +89,14 @@ impl NodeSpec {
             ("--admin-listen", Some(self.admin.to_string())),
             ("--join", (!join.is_empty()).then(|| join.join(","))),
             ("--expect", self.expect.map(|count| count.to_string())),
-            ("--data-dir", self.data_dir.as_ref().map(|path| path.display().to_string())),
+            ("--data-dir", Some(data_dir)),
+            ("--save-on-stop", Some("false".to_owned())),
             ("--zone", self.zone.clone()),
             ("--workers", self.workers.map(|count| count.to_string())),
             ("--memory", self.memory.clone()),
             ("--vbuckets", self.vbuckets.map(|count| count.to_string())),
         ];
-        let mut arguments = vec!["serve".to_owned()];
+        let mut arguments = vec!["serve".to_owned(), "--found-at-once".to_owned()];
         for (flag, value) in fields {
             let is_replaced = self.flags.iter().any(|further| further.split('=').next() == Some(flag));
             if let Some(value) = value.filter(|_| !is_replaced) {

@@ -26,12 +26,13 @@ pub struct ControlConfig {
     pub addresses: Addresses,
     /// The node's failure domain, for example its rack.
     pub zone: Zone,
-    /// Peer addresses at which the node looks for a cluster. When there are none, the node founds a cluster of one at
-    /// once.
+    /// Peer addresses at which the node looks for a cluster. When there are none, the node founds a cluster of one.
     pub join: Vec<String>,
     /// How many nodes must have found one another before one of them founds a cluster. With `None`, a node that has
     /// addresses in `join` never founds a cluster.
     pub expect: Option<u16>,
+    /// Whether a process that would found a cluster alone first waits for a call from its earlier cluster.
+    pub awaits_call: bool,
     /// The number of replicas and the minimum ISR, in a cluster that this node founds.
     pub copies: Copies,
     /// The number of vbuckets in a cluster that this node founds.

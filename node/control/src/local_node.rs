@@ -63,6 +63,17 @@ pub enum End {
         /// Why the earlier process had to end.
         reason: String,
     },
+    /// The data directory belongs to another cluster than `--join`. It keeps its data. Correct one of the two.
+    #[error(
+        "{directory} belongs to another cluster than the node at {address} (--join). To keep the folder's cluster and data, \
+         correct --join. To join the other cluster, name another folder with --data-dir, or give --data-dir none"
+    )]
+    OtherCluster {
+        /// The data directory.
+        directory: PathBuf,
+        /// The address of `--join` at which the other cluster has answered.
+        address: String,
+    },
 }
 
 impl End {
@@ -77,7 +88,9 @@ impl End {
     fn is_for_good(&self) -> bool {
         match self {
             Self::Replaced { .. } | Self::Forgotten { .. } | Self::Retired { .. } => true,
-            Self::Lost { .. } | Self::Abandoned | Self::Refused(_) | Self::Storage(_) => false,
+            Self::Lost { .. } | Self::Abandoned | Self::Refused(_) | Self::Storage(_) | Self::OtherCluster { .. } => {
+                false
+            }
         }
     }
 }

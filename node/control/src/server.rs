@@ -243,6 +243,9 @@ impl Gate for Parts {
         {
             return Reply::OtherCluster;
         }
+        if ours.is_none() && hello.cluster.is_some() {
+            self.forming.note_call();
+        }
         let map = self.node.map();
         let is_possible = match (hello.purpose, hello.to) {
             (Purpose::Control | Purpose::Data, None) => true,

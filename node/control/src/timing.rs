@@ -92,6 +92,13 @@ pub(crate) const MET: Duration = Duration::from_millis(1500);
 /// The founder of a raft group asks each process to promise that it joins no other new group ([`crate::forming::founding`]). The
 /// promise expires after this time, unless the process already has a log entry of the group.
 pub(crate) const PROMISE: Duration = Duration::from_secs(3);
+/// A process with a raft leader calls the absent nodes of its cluster at this interval.
+pub(crate) const SEARCH: Duration = HEARTBEAT.saturating_mul(2);
+/// A process that would found a cluster alone waits this long for such a call. With a last [`MEET`], a first start loses less
+/// than a second.
+pub(crate) const FIRST_CALL: Duration = Duration::from_millis(800);
+/// It waits this long instead when a node of some cluster has connected. That cluster may first have to elect a raft leader.
+pub(crate) const INTRODUCTION: Duration = Duration::from_secs(10);
 /// Nodes that could found a cluster wait this long for the silent addresses of `--join`.
 pub(crate) const SILENT_SURVIVOR: Duration = Duration::from_secs(30);
 /// When the raft leader is silent for this long, this process treats the raft group as leaderless.

@@ -56,7 +56,8 @@ def _installed_binary() -> str | None:
 class Node:
     """An empty node on free ports of the loopback address. It runs inside a `with` block.
 
-    `flags` are added to `broky serve`. The node ignores the `BROKY_*` variables of this process.
+    `flags` are added to `broky serve`. The node ignores the `BROKY_*` variables of this process. It has no data
+    directory, unless `flags` name one.
     """
 
     address: str
@@ -85,6 +86,7 @@ class Node:
         self.address, peer_address, self.admin_address = _free_addresses(3)
         listen = ["--listen", self.address, "--peer-listen", peer_address, "--admin-listen", self.admin_address]
         environment = {name: value for name, value in os.environ.items() if not name.startswith("BROKY_")}
+        environment.update(BROKY_DATA_DIR="none", BROKY_FOUND_AT_ONCE="true")
         with tempfile.TemporaryFile() as output, contextlib.ExitStack() as cleanup:
             self.process = subprocess.Popen(
                 self._command + listen, env=environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output

@@ -18,7 +18,7 @@ use thiserror::Error;
 
 use super::ClusterState;
 use crate::command::Command;
-use crate::map::{Liveness, Node};
+use crate::map::{Liveness, Node, VBucket};
 use crate::member::{Addresses, BootId, Member, Zone};
 
 /// The most nodes a cluster can have.
@@ -75,14 +75,21 @@ impl ClusterState {
         self.map.alive(id).filter(|_| !is_known && node.addresses.peer != addresses.peer)
     }
 
-    /// Whether `holder` has the last living complete copy of a vbucket, and another node can still copy it.
+    /// Whether `holder` has the last living complete copy of a vbucket.
     #[must_use]
     pub fn has_last_copy(&self, holder: Member) -> bool {
-        let wants_copies = self.map.goal().replicas > 1;
-        self.map.vbuckets().any(|(_, vbucket)| {
-            let is_last = vbucket.isr.iter().filter(|it| self.map.is_alive(**it)).eq([&holder]);
-            is_last && (wants_copies || vbucket.replicas.len() > 1)
-        })
+        self.last_copies(holder).next().is_some()
+    }
+
+    /// Whether `holder` has such a copy, and no other node is going to copy it.
+    #[must_use]
+    pub fn is_irreplaceable(&self, holder: Member) -> bool {
+        self.map.goal().replicas == 1 && self.last_copies(holder).any(|vbucket| vbucket.replicas.len() == 1)
+    }
+
+    fn last_copies(&self, holder: Member) -> impl Iterator<Item = &VBucket> {
+        let is_last = move |vbucket: &&VBucket| vbucket.isr.iter().filter(|it| self.map.is_alive(**it)).eq([&holder]);
+        self.map.vbuckets().map(|(_, vbucket)| vbucket).filter(is_last)
     }
 
     pub(super) fn register(

@@ -288,8 +288,10 @@ fn copy_is_the_last_one_until_another_replica_has_caught_up() {
     cluster.converge();
     assert!(!cluster.state.has_last_copy(cluster.member(3)));
     let mut single = Cluster::of(&["a"], 4, Copies::DEFAULT);
-    assert!(!single.state.has_last_copy(single.member(1)), "no other replica could catch up");
+    assert!(single.state.has_last_copy(single.member(1)));
+    assert!(single.state.is_irreplaceable(single.member(1)), "no other replica could catch up");
     single.register("b");
+    assert!(!single.state.is_irreplaceable(single.member(1)));
     assert!(single.state.has_last_copy(single.member(1)), "the new node is no replica yet");
 }
 

@@ -42,6 +42,7 @@ const ADDRESSES_MAX: usize = 64;
 
 /// Keeps this process registered in a cluster, until it has to end.
 pub(crate) async fn keep_registered(forming: Arc<Forming>) {
+    forming.check_directory().await;
     while !forming.node.has_ended() {
         forming.leave_former_group().await;
         let is_settled = forming.groups.joined().is_some_and(|group| group.has_registered(forming.node.me()));
@@ -287,7 +288,11 @@ impl Forming {
                 None => answer(pb::Joining::Later),
             };
         }
-        let reason_to_wait = |command: &Command| needed_namesake(&group, command);
+        if let Some(reason) = self.irreplaceable_namesake(&group, &command).await {
+            return because(pb::Joining::Refused, reason);
+        }
+        let is_own = *process.boot == self.node.boot.0;
+        let reason_to_wait = |command: &Command| needed_namesake(&group, command, is_own);
         match group.register(command, RaftId(request.raft), Level(process.level), reason_to_wait).await {
             Ok(Admission::Registered(member)) => {
                 group.steward_due.notify_one();
@@ -319,6 +324,24 @@ impl Forming {
         }
     }
 
+    /// The reason to refuse a registration: the running process of its name has a last copy that no other node can take over.
+    async fn irreplaceable_namesake(self: &Arc<Self>, group: &RaftGroup, registration: &Command) -> Option<String> {
+        let node = group.replicated.with(|machine| {
+            let state = machine.state();
+            let namesake = state.living_namesake(registration).filter(|it| state.is_irreplaceable(*it))?;
+            state.map().node(namesake.node).cloned()
+        })?;
+        let address = node.addresses.peer;
+        // The map may not show yet that the process has died. Its successor then only waits.
+        if address != self.config.addresses.peer {
+            self.peers.introduce(&address).await?.me.filter(|process| process.name == node.name)?;
+        }
+        Some(format!(
+            "the running node at {address} also has the name {:?}, and the only copy of some data. Give this node another --name",
+            node.name
+        ))
+    }
+
     /// Gives a new cluster its feature level before its last founder can be ready. A node that fails before the steward's next
     /// round would otherwise keep the newer features from all clients.
     async fn raise_first_level(&self, group: &RaftGroup) {
@@ -338,16 +361,21 @@ impl Forming {
 
 /// The reason why a registration may not yet replace the living process of its name: that would cost a last copy, or could cost
 /// the majority while the votes of an earlier change are missing.
-fn needed_namesake(group: &RaftGroup, registration: &Command) -> Option<String> {
+///
+/// `is_own` means that the raft leader registers itself. Its namesake is then the process whose control log it continues, and
+/// no other node may be there to declare that one dead.
+fn needed_namesake(group: &RaftGroup, registration: &Command, is_own: bool) -> Option<String> {
     let metrics = group.metrics();
     group.replicated.with(|machine| {
         let (state, peers) = (machine.state(), machine.peers());
         let namesake = state.living_namesake(registration)?;
         let has_vote = |id: &RaftId| has_its_vote(*id, state.map(), &peers, metrics.membership_config.membership());
-        let is_needed = state.has_last_copy(namesake) || !peers.keys().all(has_vote);
+        let awaits_copy = state.has_last_copy(namesake) && !(is_own && state.is_irreplaceable(namesake));
+        let is_needed = awaits_copy || !peers.keys().all(has_vote);
         let node = state.map().node(namesake.node).filter(|_| is_needed)?;
         Some(format!(
-            "other nodes to take over the copies and the vote of {:?} at {}, which this process then replaces",
+            "other nodes to take over the copies and the vote of {:?} at {}, which this process then replaces; a further \
+             node needs another --name",
             node.name, node.addresses.peer
         ))
     })

@@ -1,6 +1,7 @@
 //! Forming: how processes find one another, found one cluster, join it, and continue it after a lost majority.
 //!
 //! - [`seek`]: a process without a cluster looks for one, or founds one.
+//! - [`directory`]: a process with a control log checks that `--join` means the same cluster.
 //! - [`join`] and [`rejoin`]: a process registers in its generation.
 //! - [`watch`]: a process without a raft leader finds the later generation, or founds it. Any process looks for a [`split`].
 //! - [`choice`]: an operator keeps one side of a split.
@@ -8,6 +9,7 @@
 //! - [`meet`]: the description that processes exchange for all of this.
 
 pub(crate) mod choice;
+mod directory;
 mod founding;
 pub(crate) mod join;
 mod meet;

@@ -6,10 +6,14 @@
 //! The processes found a new cluster when the expected number of them have met, and none has found a cluster. Each has a random
 //! boot id, and the one with the smallest id is the founder. A silent address of `--join` may be a paused survivor with all
 //! data, so the founder first waits for it.
+//!
+//! A process that would found a cluster alone may be a restarted node without a directory. Its cluster keeps calling its
+//! address, so the process first waits for such a call.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use broky_proto::id::{ClusterId, MapVersion};
@@ -37,6 +41,7 @@ use crate::timing;
 
 /// A process looks at the map of a cluster that calls it at most once in this time.
 const STRANGER: Duration = Duration::from_secs(5);
+const AWAITED_CALL: &str = "a call from an earlier cluster of this node, before it founds a new one";
 
 /// The state that a process without a cluster keeps between its rounds.
 #[derive(Default)]
@@ -51,6 +56,10 @@ pub(crate) struct Search {
     strangers: Mutex<HashMap<ClusterId, Instant>>,
     /// Since when only silent addresses have delayed a founding.
     delayed: Mutex<Option<Instant>>,
+    /// When this process could first have founded a cluster alone.
+    alone_since: OnceLock<Instant>,
+    /// Whether a node of some cluster has connected to this process.
+    is_called: AtomicBool,
 }
 
 /// The result of one round of the search.
@@ -102,12 +111,6 @@ impl Search {
 impl Forming {
     /// One round of the search: joins a cluster, founds one, or records why this process waits.
     pub(super) async fn look(self: &Arc<Self>) {
-        if self.config.join.is_empty() {
-            if let Err(error) = self.found_with(Vec::new()).await {
-                self.node.waiting.set(format!("the founding of a cluster: {error}"));
-            }
-            return;
-        }
         let given = self.search.given(&self.config.join);
         let mut round = Round::default();
         let mut meeting = self.meet_all(self.places());
@@ -130,8 +133,31 @@ impl Forming {
         }
         if !round.has_cluster && self.search.found_cluster().is_none() {
             round.faults.sort();
+            if self.config.join.is_empty() {
+                return self.found_alone().await;
+            }
             let reason = self.found_if_complete(&mut round).await;
             self.node.waiting.set(std::iter::once(reason).chain(round.faults).collect::<Vec<_>>().join("; "));
+        }
+    }
+
+    /// Records that a node of some cluster has connected to this process.
+    pub(crate) fn note_call(&self) {
+        self.search.is_called.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether this process must not found a cluster alone yet, because its earlier cluster may still call.
+    fn awaits_call(&self) -> bool {
+        let is_called = self.search.is_called.load(Ordering::Relaxed);
+        let wait = if is_called { timing::INTRODUCTION } else { timing::FIRST_CALL };
+        self.config.awaits_call && self.search.alone_since.get_or_init(Instant::now).elapsed() < wait
+    }
+
+    async fn found_alone(self: &Arc<Self>) {
+        if self.awaits_call() {
+            self.node.waiting.set_silently(AWAITED_CALL.to_owned());
+        } else if let Err(error) = self.found_with(Vec::new()).await {
+            self.node.waiting.set(format!("the founding of a cluster: {error}"));
         }
     }
 
@@ -217,7 +243,10 @@ impl Forming {
             return None;
         }
         if join.is_empty() {
-            return Some("it has neither --join nor --data-dir, and would found a second cluster".to_owned());
+            return Some(
+                "it has neither --join nor --data-dir, and founds a second cluster if no node calls it in time"
+                    .to_owned(),
+            );
         }
         let mut addresses = BTreeSet::from_iter(join.iter().cloned());
         let deadline = Instant::now() + timing::DIAL;
@@ -278,6 +307,9 @@ impl Forming {
                 let seconds = timing::SILENT_SURVIVOR.as_secs();
                 return format!("{silent:?}, which may have a cluster; after {seconds} s, {names:?} found a new one");
             }
+        }
+        if others.is_empty() && self.awaits_call() {
+            return AWAITED_CALL.to_owned();
         }
         let mut rivals = others.iter().filter(|process| settings::would_found(process));
         if rivals.all(|process| process.boot.as_ref() > self.node.boot.0.as_slice()) {

@@ -2,7 +2,8 @@
 //!
 //! A process without a raft leader meets all processes that it knows. It follows a later generation if
 //! [`broky_ring::generation`] allows that, and founds one if [`broky_ring::majority`] says so. A process with a leader meets only
-//! those that are no living nodes of its map, because a rival would be among them.
+//! those that are no living nodes of its map, because a rival would be among them. These calls also lead a restarted node
+//! without `--join` back to its cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,9 +33,6 @@ use crate::raft::types::{GroupId, Machine};
 use crate::sync::lock;
 use crate::timing;
 
-/// The pause between two searches for a rival, while the raft group has a leader.
-const SEARCH: Duration = Duration::from_secs(1);
-
 /// Voters that are a quorum elect a leader within this time.
 const ELECTIONS: Duration = Duration::from_secs(20);
 
@@ -43,9 +41,10 @@ pub(crate) async fn keep_watching(forming: Arc<Forming>) {
     let mut leaderless: Option<Instant> = None;
     let mut searched = Instant::now();
     while !forming.node.has_ended() {
+        let has_departed = forming.node.map().departed().next().is_some();
         tokio::select! {
             () = forming.groups.quiet.rest(timing::HEARTBEAT) => {}
-            () = timing::rest(SEARCH), if forming.is_split() => {}
+            () = timing::rest(timing::SEARCH), if forming.is_split() || has_departed => {}
             () = forming.succession.changed.notified() => {}
         }
         if forming.node.generation().is_none() {
@@ -55,7 +54,8 @@ pub(crate) async fn keep_watching(forming: Arc<Forming>) {
             leaderless = None;
             forming.succession.end_wait();
             forming.surpass_if_due().await;
-            if searched.elapsed() >= SEARCH {
+            // A beat can come a moment before the full interval is over.
+            if searched.elapsed() + timing::HEARTBEAT / 2 >= timing::SEARCH {
                 searched = Instant::now();
                 forming.look_around(None).await;
             }

@@ -281,3 +281,42 @@ fn level_rises_with_the_last_node_and_then_keeps_lower_ones_out() {
     assert!(until("it is refused", || older.ended()).to_string().contains("too old"));
     assert_eq!(instances[0].ended(), None);
 }
+
+fn awaiting_call(name: &str) -> Spec {
+    let mut spec = Spec::lone(name);
+    spec.config.awaits_call = true;
+    spec
+}
+
+#[test]
+fn first_node_without_join_and_directory_returns_to_its_cluster() {
+    let first = awaiting_call("a");
+    let mut instances = vec![first.start()];
+    instances.extend(["b", "c"].map(|name| Spec::joining(name, &first).start()));
+    let cluster = until_formed(&instances);
+    for absence in [Duration::ZERO, Duration::from_secs(3)] {
+        until_settled(&instances);
+        instances.retain(|instance| instance.spec.config.name != "a");
+        pass(absence);
+        instances.push(first.start());
+        assert_eq!(until_formed(&instances), cluster);
+    }
+}
+
+#[test]
+fn first_start_waits_for_a_call_for_less_than_a_second() {
+    let started = now();
+    until_formed(&[awaiting_call("a").start()]);
+    assert_within(Duration::from_secs(1), started);
+}
+
+#[test]
+fn namesake_of_a_node_with_the_only_copies_is_refused() {
+    let first = Spec::lone("a");
+    let instances = [first.start()];
+    until_formed(&instances);
+    let second = Spec::joining("a", &first).start();
+    let end = until("it is refused", || second.ended()).to_string();
+    assert!(end.contains("the only copy") && end.contains("another --name"), "{end}");
+    assert_eq!(instances[0].ended(), None);
+}

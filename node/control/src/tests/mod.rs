@@ -84,6 +84,7 @@ fn lone_config(name: &str) -> ControlConfig {
         zone: Zone::default(),
         join: Vec::new(),
         expect: None,
+        awaits_call: false,
         copies: Copies::DEFAULT,
         vbuckets: VBucketCount::new(16).unwrap(),
         message_bytes_max: 1 << 20,

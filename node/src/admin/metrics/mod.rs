@@ -246,7 +246,7 @@ fn record_storage(storage: Storage) {
 }
 
 fn record_disk(disk: DiskStatus) {
-    gauge("broky_disk_size_bytes", disk.size_bytes).help("Size of the disk of --data-dir. 0 without that flag.");
+    gauge("broky_disk_size_bytes", disk.size_bytes).help("Size of the disk of --data-dir. 0 without a data directory.");
     gauge("broky_disk_free_bytes", disk.free_bytes)
         .help("Free room on the disk of --data-dir. Near 0: free some space.");
     gauge("broky_disk_reserved_bytes", disk.reserved_bytes).help(

@@ -13,8 +13,9 @@
 //! A start also needs some free space, or a database with its reserve. Otherwise a node on a full disk would join the
 //! cluster, and could not store its own registration.
 
-use std::fs::{File, TryLockError};
+use std::fs::{DirBuilder, File, TryLockError};
 use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
@@ -177,7 +178,7 @@ fn sync(directory: &Path) -> io::Result<()> {
 fn lock(directory: &Path) -> Result<File, StoreError> {
     let path = directory.join(LOCK);
     let io = |source| StoreError::Io { path: path.clone(), source };
-    std::fs::create_dir_all(directory).map_err(io)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(io)?;
     let file = File::options().create(true).truncate(false).write(true).open(&path).map_err(io)?;
     match file.try_lock() {
         Ok(()) => {}

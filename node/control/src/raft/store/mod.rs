@@ -91,7 +91,7 @@ pub(crate) enum StoreError {
     #[error("{path} is no control database of broky, or damaged: {what}")]
     Damaged { path: PathBuf, what: String },
     /// The database belongs to a node with another name. Give every node its own directory.
-    #[error("{path} belongs to node {theirs:?}, this is {ours:?}")]
+    #[error("{path} belongs to node {theirs:?}, this is {ours:?} (--name)")]
     OtherNode { path: PathBuf, ours: String, theirs: String },
     /// The process that used this directory must not rejoin: a newer process took its node name, or `broky forget`
     /// removed its node. Remove the directory, or choose another node name.
