@@ -11,6 +11,8 @@
 FROM scratch AS root
 # A named volume that is mounted here takes its owner from the image. There is no shell to make a folder with.
 COPY --chown=65532:65532 packaging/data/ /data/
+VOLUME /data
+ENV BROKY_DATA_DIR=/data
 USER 65532:65532
 EXPOSE 7400 7401 7402
 STOPSIGNAL SIGTERM

@@ -29,7 +29,7 @@ x-node: &node
       BINARY: ${BROKY_BINARY:-target/static/release/broky}
   # Docker starts a node again after a failure, with pauses that grow to a minute, and together with its host. It does so
   # whatever the exit code is. A node that was replaced or removed knows that from its data directory: it ends with 77 at
-  # once and leaves its replacement alone. Without BROKY_DATA_DIR it would take the name back.
+  # once and leaves its replacement alone.
   restart: unless-stopped
   # A node uses this limit, such as 2g, and stays below it. With 0, there is no limit, and BROKY_MEMORY sizes the node.
   mem_limit: ${MEMORY_LIMIT:-0}
@@ -52,7 +52,7 @@ x-environment: &environment
   BROKY_JOIN: n1:7401,n2:7401,n3:7401
   BROKY_EXPECT: "3"
   BROKY_DATA_DIR: /data
-  BROKY_SAVE_ON_STOP: ${BROKY_SAVE_ON_STOP:-true}
+  BROKY_SAVE_ON_STOP: ${BROKY_SAVE_ON_STOP:-}
   BROKY_MEMORY: ${BROKY_MEMORY:-}
   BROKY_WORKERS: ${BROKY_WORKERS:-}
   BROKY_SHARDS: ${BROKY_SHARDS:-}

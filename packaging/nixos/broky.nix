@@ -156,9 +156,6 @@ in
           BROKY_LISTEN = cfg.node.listen;
           BROKY_PEER_LISTEN = cfg.node.peerListen;
           BROKY_DATA_DIR = "%S/broky";
-        } // lib.optionalAttrs ((cfg.node.settings.BROKY_DATA_DIR or null) != "") {
-          # A node without a data directory rejects this setting.
-          BROKY_SAVE_ON_STOP = "true";
         } // lib.optionalAttrs (cfg.node.join != [ ]) {
           BROKY_JOIN = lib.concatStringsSep "," cfg.node.join;
         } // lib.optionalAttrs (cfg.node.expect != null) {

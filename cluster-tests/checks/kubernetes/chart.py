@@ -29,10 +29,13 @@ EVERYTHING = ("tls.issuerRef.name=ca,access.secret=users,volume.enabled=true,vol
               "prometheus.labels.release=main,image.pullSecrets={registry},nodeSelector.pool=a,tolerations[0].key=a,"
               "podAnnotations.a=b,priorityClassName=high,env.BROKY_SHARDS=4")
 SAVING = "volume.enabled=true,env.BROKY_SAVE_ON_STOP=true"
+NO_DIRECTORY = {"name": "BROKY_DATA_DIR", "value": "none"}
 SMALL_VOLUME = "a stop of all nodes can lose data"
 # Values, and texts that the manifests must contain.
 ACCEPTED = {
-    "nodes=3": ["replicas: 3", "BROKY_INSECURE", "value: 672MiB", "kind: PodDisruptionBudget", "kind: NetworkPolicy"],
+    "nodes=3": ["replicas: 3", "BROKY_INSECURE", "value: 672MiB", "kind: PodDisruptionBudget", "kind: NetworkPolicy",
+                "volumeClaimTemplates:", "value: /data", "whenDeleted: Retain"],
+    "volume.enabled=false": ["value: none"],
     "nodes=1": ['[drain, --except, "broky-0",'],
     "nodes=5,tls.secret=mine": ['secretName: "mine"', "scheme: HTTPS", '"broky-0,broky-1,broky-2,broky-3,broky-4"'],
     "resources.limits.memory=8Gi": ["value: 7168MiB"],
@@ -54,18 +57,19 @@ ACCEPTED = {
 # Values, the nodes' BROKY_SAVE_ON_STOP, their seconds for a stop, and the start of the warning in the notes.
 SAVES = (
     ("nodes=3", None, 30, None),
-    ("resources.limits.memory=8Gi", None, 30, None),
-    ("volume.enabled=true", "true", 30, None),
-    ("volume.enabled=true,volume.size=688Mi", "true", 30, None),
-    ("volume.enabled=true,volume.size=687Mi", "true", 30, SMALL_VOLUME),
-    ("volume.enabled=true,resources.limits.memory=8Gi", "true", 153, SMALL_VOLUME),
-    ("volume.enabled=true,resources.limits.memory=8Gi,volume.size=8Gi", "true", 153, None),
+    ("resources.limits.memory=8Gi", None, 153, SMALL_VOLUME),
+    ("volume.enabled=false,resources.limits.memory=8Gi", None, 30, None),
+    ("volume.enabled=true", None, 30, None),
+    ("volume.enabled=true,volume.size=688Mi", None, 30, None),
+    ("volume.enabled=true,volume.size=687Mi", None, 30, SMALL_VOLUME),
+    ("volume.enabled=true,resources.limits.memory=8Gi", None, 153, SMALL_VOLUME),
+    ("volume.enabled=true,resources.limits.memory=8Gi,volume.size=8Gi", None, 153, None),
     (f"{SAVING},env.BROKY_MEMORY=1 GiB", "true", 30, SMALL_VOLUME),
     (f"{SAVING},env.BROKY_MEMORY=2147483648", "true", 50, SMALL_VOLUME),
     ("volume.enabled=true,resources.limits.memory=8Gi,volume.size=7Gi,env.BROKY_SAVE_ON_STOP=false", "false", 30, None),
     ("volume.enabled=true,resources.limits.memory=8Gi,env.BROKY_SAVE_ON_STOP=false", "false", 30, None),
-    ("volume.enabled=true,resources.limits.memory=128Mi,env.BROKY_MEMORY=32MiB", "true", 30, None),
-    ("volume.enabled=true,resources.limits.memory=128Mi,env.BROKY_MEMORY=", "true", 30, None),
+    ("volume.enabled=true,resources.limits.memory=128Mi,env.BROKY_MEMORY=32MiB", None, 30, None),
+    ("volume.enabled=true,resources.limits.memory=128Mi,env.BROKY_MEMORY=", None, 30, None),
     (SAVING, "true", 30, None),
 )
 # The values of the first released chart. Later values do not belong here.
@@ -94,9 +98,9 @@ REFUSED = {
     "podLabels.a=1": "podLabels",
     "terminationGracePeriodSeconds=0": "terminationGracePeriodSeconds",
     "topologySpreadConstraints[0].maxSkew=1": "topologyKey",
-    "env.BROKY_SAVE_ON_STOP=true": "needs volume.enabled",
-    "env.BROKY_SAVE_ON_STOP=1": "needs volume.enabled",
-    "env.BROKY_SAVE_ON_STOP=Yes": "needs volume.enabled",
+    "volume.enabled=false,env.BROKY_SAVE_ON_STOP=true": "needs volume.enabled",
+    "volume.enabled=false,env.BROKY_SAVE_ON_STOP=1": "needs volume.enabled",
+    "volume.enabled=false,env.BROKY_SAVE_ON_STOP=Yes": "needs volume.enabled",
 }
 
 
@@ -226,16 +230,26 @@ def check_release(version: str) -> None:
     if not old.exists():
         return
     with tempfile.TemporaryDirectory() as folder:
-        reusing = Path(folder, "broky")
-        shutil.copytree(CHART, reusing)
-        shutil.copy(old / "values.yaml", reusing)
-        for values in RELEASED_VALUES:
+        for number, values in enumerate(RELEASED_VALUES):
             before, amounts_before = effect(old, values)
-            for way, chart in (("--values", CHART), ("--reuse-values", reusing)):
+            upgrading = chart_beside(before["StatefulSet/broky"], Path(folder, f"upgrading-{number}"))
+            reusing = Path(shutil.copytree(upgrading, Path(folder, f"reusing-{number}")))
+            shutil.copy(old / "values.yaml", reusing)
+            for way, chart in (("--values", upgrading), ("--reuse-values", reusing)):
                 after, amounts = effect(chart, values)
                 assert all(map(operator.ge, amounts, amounts_before)), f"an upgrade from {version} lowers {amounts_before} to {amounts}"
                 changed = [name for name in before | after if before.get(name) != after.get(name)]
                 assert not changed, f"an upgrade from {version} with {way} changes {changed}: {values}"
+
+
+def chart_beside(installed: Any, folder: Path) -> Path:
+    """A copy of the chart that finds this StatefulSet. Without a Kubernetes, `lookup` finds nothing."""
+    helpers = Path(shutil.copytree(CHART, folder), "templates/_helpers.tpl")
+    text, count = re.subn(r'lookup "apps/v1" "StatefulSet" .* -}}', '.Files.Get "installed.json" | fromJson -}}', helpers.read_text())
+    assert count == 1, "the chart does not look for the installed StatefulSet"
+    helpers.write_text(text)
+    (folder / "installed.json").write_text(json.dumps(installed))
+    return folder
 
 
 def effect(chart: Path, values: str) -> tuple[dict[str, Any], list[int]]:
@@ -247,14 +261,14 @@ def effect(chart: Path, values: str) -> tuple[dict[str, Any], list[int]]:
     for item in rendered.values():
         del item["metadata"]["labels"]["helm.sh/chart"]
     rendered.get("PrometheusRule/broky", {}).pop("spec", None)
-    rendered["StatefulSet/broky"]["spec"].get("persistentVolumeClaimRetentionPolicy", {}).pop("whenScaled", None)
+    rendered["StatefulSet/broky"]["spec"].pop("persistentVolumeClaimRetentionPolicy", None)
     pod = node_pod(rendered)
     amounts = [pod.pop("terminationGracePeriodSeconds", 30)]  # the default of Kubernetes
     if "BROKY_MEMORY" not in values:
         amounts.append(int(str(variables_of(pod)["BROKY_MEMORY"]).removesuffix("MiB")))
     container = pod["containers"][0]
     added = {name for name in ("BROKY_ALLOW_HOST", "BROKY_CLUSTER", "BROKY_MEMORY", "BROKY_SAVE_ON_STOP") if name not in values}
-    container["env"] = [variable for variable in container["env"] if variable["name"] not in added]
+    container["env"] = [variable for variable in container["env"] if variable["name"] not in added and variable != NO_DIRECTORY]
     return rendered, amounts
 
 

@@ -41,8 +41,8 @@ NODES = "app.kubernetes.io/component=node"
 WAIT_SECONDS = 150
 FAILED_PUSH = re.compile(r"^broky: messages? \d.*", re.MULTILINE)  # in the notices of `broky push`, which then continues
 VOLUMES = 5  # the most pods of a step
-# The steps of each setup. `plain` has the default values. `secure` has TLS, an access file, volumes and four workers.
-# It also listens on [::], and runs as another user than the image's, as on OpenShift. `saving` has only volumes.
+# The steps of each setup. `plain` has no volumes. `secure` has TLS, an access file, volumes and four workers.
+# It also listens on [::], and runs as another user than the image's, as on OpenShift. `saving` has the default values.
 # With volumes, the nodes save at a stop by default.
 SETUPS = {
     "plain": ("hosts", "delete", "force", "rollout", "cpu", "scale", "rollback", "kubectl-scale", "set", "status", "outage", "majority"),
@@ -144,8 +144,8 @@ class Release:
         values = IMAGE
         if self.namespace != "plain":
             self.create(*(volume(self.folder / f"{self.namespace}-volume-{n}") for n in range(VOLUMES)))
-        if self.namespace == "saving":
-            values += ",volume.enabled=true"
+        else:
+            values += ",volume.enabled=false"
         if self.is_secure:
             self.create_secrets()
             values += ",tls.secret=tls,access.secret=access,volume.enabled=true,env.BROKY_WORKERS=4"

@@ -146,7 +146,7 @@ class Dpkg:
             for program in re.findall(r"^ExecStart=(\S+)", text, re.MULTILINE):
                 assert os.access(f"{self.root}{program}", os.X_OK), f"a unit starts {program}, which the package lacks"
         node = (self.root / "lib/systemd/system/broky.service").read_text()
-        assert "\nEnvironment=BROKY_SAVE_ON_STOP=true\n" in node, "a node would not save at a stop"
+        assert "\nEnvironment=BROKY_DATA_DIR=%S/broky\n" in node, "a node would have no data directory"
 
     def check_upgrade_and_removal(self) -> None:
         enabled = self.root / "etc/systemd/system/multi-user.target.wants/broky.service"

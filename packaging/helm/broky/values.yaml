@@ -42,9 +42,10 @@ mqtt:
   port: 1883
 
 # A volume for each node, with the control log. A stopping node saves its data there, unless env.BROKY_SAVE_ON_STOP is false.
-# Scaling keeps the volumes.
+# Scaling and `helm uninstall` keep the volumes.
 volume:
-  enabled: false
+  # null: a new installation gets volumes, and an existing one keeps its setting. With false, a stop of all pods loses all data.
+  enabled: null
   # With the size of the memory limit, a stop saves everything.
   size: 1Gi
   # Empty: the default class.

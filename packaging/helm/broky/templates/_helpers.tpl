@@ -106,6 +106,19 @@ cgroup, and the volume must fit.
 {{- if has (toString . | trim | lower) (list "1" "true" "t" "yes" "y" "on") }}true{{ end -}}
 {{- end -}}
 
+{{/*
+Not empty when the nodes have volumes. Without `volume.enabled`, a new StatefulSet gets them. An existing one stays as it is,
+because Kubernetes rejects a change of its volumes.
+*/}}
+{{- define "broky.hasVolumes" -}}
+{{- if kindIs "bool" .Values.volume.enabled -}}
+{{ if .Values.volume.enabled }}true{{ end }}
+{{- else -}}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "broky.name" .) -}}
+{{ if or (empty $installed) ($installed.spec).volumeClaimTemplates }}true{{ end }}
+{{- end -}}
+{{- end -}}
+
 {{/* The most that a node would write at a stop, in MiB. */}}
 {{- define "broky.savedMebibytes" -}}
 {{ include "broky.mebibytes" (.Values.env.BROKY_MEMORY | default (include "broky.memory" .)) }}
@@ -114,7 +127,7 @@ cgroup, and the volume must fit.
 {{/* Describes a volume that cannot hold the saved file and the control log's 16 MiB. Otherwise empty. */}}
 {{- define "broky.smallVolume" -}}
 {{- $needed := add (include "broky.savedMebibytes" .) 16 -}}
-{{- if and .Values.volume.enabled (lt (include "broky.mebibytes" .Values.volume.size | atoi) $needed) -}}
+{{- if and (include "broky.hasVolumes" .) (lt (include "broky.mebibytes" .Values.volume.size | atoi) $needed) -}}
 volume.size is {{ .Values.volume.size }}, but saving everything needs {{ $needed }}Mi: raise it, or lower env.BROKY_MEMORY
 {{- end -}}
 {{- end -}}
@@ -123,14 +136,14 @@ volume.size is {{ .Values.volume.size }}, but saving everything needs {{ $needed
 {{- define "broky.saves" -}}
 {{- if hasKey .Values.env "BROKY_SAVE_ON_STOP" -}}
 {{ include "broky.isOn" .Values.env.BROKY_SAVE_ON_STOP }}
-{{- else if .Values.volume.enabled -}}
+{{- else if include "broky.hasVolumes" . -}}
 true
 {{- end -}}
 {{- end -}}
 
 {{/* Fails when `env` asks for saving, and the nodes have no volume. */}}
 {{- define "broky.checkSaving" -}}
-{{- if and (include "broky.saves" .) (not .Values.volume.enabled) -}}
+{{- if and (include "broky.saves" .) (not (include "broky.hasVolumes" .)) -}}
 {{- fail "env.BROKY_SAVE_ON_STOP needs volume.enabled" -}}
 {{- end -}}
 {{- end -}}
@@ -228,10 +241,8 @@ securityContext:
 - name: BROKY_ACCESS
   value: /access/access.toml
 {{- end }}
-{{- if .Values.volume.enabled }}
 - name: BROKY_DATA_DIR
-  value: /data
-{{- end }}
+  value: {{ include "broky.hasVolumes" . | empty | ternary "none" "/data" }}
 {{- end -}}
 
 {{/* All variables of a node. */}}
@@ -255,10 +266,6 @@ securityContext:
 {{- end }}
 - name: BROKY_MEMORY
   value: {{ include "broky.memory" . }}
-{{- end }}
-{{- if and (include "broky.saves" .) (not (hasKey .Values.env "BROKY_SAVE_ON_STOP")) }}
-- name: BROKY_SAVE_ON_STOP
-  value: "true"
 {{- end }}
 {{- if not (hasKey .Values.env "BROKY_ZONE") }}
 # Kubernetes can copy this label from the host to the pod. Without the label, the variable is empty.

@@ -1,6 +1,7 @@
 {{- $name := include "broky.name" . }}
 {{- include "broky.checkSaving" . }}
 {{- $tls := include "broky.tlsSecret" . }}
+{{- $hasVolumes := include "broky.hasVolumes" . }}
 {{- $scheme := empty $tls | ternary "HTTP" "HTTPS" }}
 # The number of nodes is not in the pod template, so that scaling restarts no pod. A node reads it at its start, as --expect.
 # A new cluster thus needs all nodes, and added pods can never found a second cluster among themselves.
@@ -78,7 +79,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          {{- if or $tls .Values.access.secret .Values.volume.enabled }}
+          {{- if or $tls .Values.access.secret $hasVolumes }}
           # Without subPath, Kubernetes updates the files of a changed Secret, and the node reloads them.
           volumeMounts:
             {{- if $tls }}
@@ -87,7 +88,7 @@ spec:
             {{- if .Values.access.secret }}
             - {name: access, mountPath: /access, readOnly: true}
             {{- end }}
-            {{- if .Values.volume.enabled }}
+            {{- if $hasVolumes }}
             - {name: data, mountPath: /data}
             {{- end }}
           {{- end }}
@@ -102,11 +103,11 @@ spec:
           secret: {secretName: {{ quote . }}}
         {{- end }}
       {{- end }}
-  {{- if .Values.volume.enabled }}
-  # After scaling to zero, the volumes have the only copies. A pod that was removed and forgotten joins again with its old volume.
+  {{- if $hasVolumes }}
+  # Without pods, the volumes have the only copies. A pod that was removed and forgotten joins again with its old volume.
   persistentVolumeClaimRetentionPolicy:
     whenScaled: Retain
-    whenDeleted: Delete
+    whenDeleted: Retain
   volumeClaimTemplates:
     - metadata:
         name: data
