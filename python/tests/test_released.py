@@ -16,7 +16,7 @@ from test_celery import Shop
 
 from checks.nodes import Cluster
 
-RELEASES = ["0.5.0", "0.6.0"]
+RELEASES = ["0.5.0", "0.6.0", "0.7.0"]
 
 
 @pytest.fixture(scope="module", params=RELEASES)

@@ -1,4 +1,4 @@
-//! Tests with the data directories of a cluster that a release has founded again, and with its tokens of `PubSub`.
+//! Tests with the data directories of a cluster that a release has founded again, with its record of losses, and with its tokens.
 //!
 //! `generations.py` in the fixtures has written them.
 
@@ -14,7 +14,16 @@ use crate::node::ServedNode;
 
 #[tokio::test]
 async fn second_generation_of_0_6_0_forms_again_and_takes_in_a_directory_of_the_first() {
-    let files = Files::unpack("0.6.0", "generations");
+    second_generation_forms_again("0.6.0").await;
+}
+
+#[tokio::test]
+async fn second_generation_of_0_7_0_forms_again_and_takes_in_a_directory_of_the_first() {
+    second_generation_forms_again("0.7.0").await;
+}
+
+async fn second_generation_forms_again(release: &str) {
+    let files = Files::unpack(release, "generations");
     let written = files.answer("saved-three/contents");
     // As after a crash, only the data directories tell the generation.
     for name in ["n1", "n2"] {
@@ -30,6 +39,33 @@ async fn second_generation_of_0_6_0_forms_again_and_takes_in_a_directory_of_the_
     let node = &cluster.nodes[2];
     node.push_lines("news", b"new\n");
     assert_eq!(read_news(node, &written["token"], "new").await, ["gap LOST", "new"]);
+}
+
+#[tokio::test]
+async fn lone_node_of_0_7_0_keeps_its_loss_and_accepts_its_short_and_compact_tokens() {
+    loss_and_small_tokens_continue("saved-lone", &["n1"]).await;
+}
+
+#[tokio::test]
+async fn cluster_of_0_7_0_keeps_its_loss_and_accepts_its_short_and_compact_tokens() {
+    loss_and_small_tokens_continue("saved-three", &["n1", "n2", "n3"]).await;
+}
+
+async fn loss_and_small_tokens_continue(folder: &str, names: &[&str]) {
+    let files = Files::unpack("0.7.0", &format!("loss-{folder}"));
+    let written = files.answer(&format!("{folder}/contents"));
+    let cluster = files.start_saved(folder, names);
+    for node in &cluster.nodes {
+        let report = async || node.status()["outlook"]["data"].take();
+        wait::until("the status has the recorded loss", report, |report| *report == written["loss"]).await;
+    }
+
+    let node = &cluster.nodes[0];
+    assert_eq!(read_news(node, &written["short_token"], "three").await, ["three"]);
+    let position = files.path(&format!("{folder}/compact.position"));
+    assert!(fs::read(&position).unwrap().starts_with(b"BRT\x02"), "the token is not compact");
+    let news = node.run(&["sub", "news", "--from", &position, "--count", "2"]).wait().with_code(0);
+    assert_eq!(news.text(), "two\nthree\n");
 }
 
 /// Checks a cluster that has loaded its saved files.

@@ -1,15 +1,17 @@
 //! Tests with files that released versions wrote. Later versions must open their data directories, and accept their
-//! positions, event ids and tokens.
+//! positions, event ids, tokens and certificates.
 //!
 //! `cluster-tests/fixtures/released/README.md` says how the files were made.
 
 mod bodies;
 mod generations;
 mod queues;
+mod retries;
 mod state;
 
 use std::fs::{self, File};
 use std::path::PathBuf;
+use std::process::Command;
 
 use broky_cluster_tests::http::EventStream;
 use flate2::read::GzDecoder;
@@ -17,8 +19,8 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, founders};
 use crate::folder::folder;
-use crate::node::ServedNode;
-use crate::process::until;
+use crate::node::{ServedNode, lone_node, serve};
+use crate::process::{Process, command, until};
 
 /// The fields in the report of a group that describe its definition.
 const DEFINITION: [&str; 4] = ["name", "options", "patterns", "key_partitions"];
@@ -126,6 +128,11 @@ fn lone_node_of_0_1_0_opens_and_accepts_its_position() {
 }
 
 #[test]
+fn lone_node_of_0_2_0_opens_and_accepts_its_position() {
+    position_is_accepted("0.2.0");
+}
+
+#[test]
 fn lone_node_of_0_3_0_opens_and_accepts_its_position() {
     position_is_accepted("0.3.0");
 }
@@ -146,6 +153,11 @@ fn lone_node_of_0_6_0_opens_and_accepts_its_position() {
 }
 
 #[test]
+fn lone_node_of_0_7_0_opens_and_accepts_its_position() {
+    position_is_accepted("0.7.0");
+}
+
+#[test]
 fn lone_node_of_0_3_0_has_its_groups() {
     let files = Files::unpack("0.3.0", "groups");
     let node = files.start_lone();
@@ -155,7 +167,16 @@ fn lone_node_of_0_3_0_has_its_groups() {
 
 #[tokio::test]
 async fn event_id_of_0_3_0_continues_with_a_gap() {
-    let files = Files::unpack("0.3.0", "event-id");
+    event_id_continues_with_a_gap("0.3.0").await;
+}
+
+#[tokio::test]
+async fn event_id_of_0_7_0_continues_with_a_gap() {
+    event_id_continues_with_a_gap("0.7.0").await;
+}
+
+async fn event_id_continues_with_a_gap(release: &str) {
+    let files = Files::unpack(release, "event-id");
     let node = files.start_lone();
     let header = format!("last-event-id: {}\r\n", fs::read_to_string(files.path("lone.event-id")).unwrap().trim());
     let mut events =
@@ -168,8 +189,22 @@ async fn event_id_of_0_3_0_continues_with_a_gap() {
 }
 
 #[test]
+fn token_of_0_2_0_has_the_permissions_in_its_access_file() {
+    token_has_its_permissions("0.2.0");
+}
+
+#[test]
 fn token_of_0_3_0_has_the_permissions_in_its_access_file() {
-    let files = Files::unpack("0.3.0", "token");
+    token_has_its_permissions("0.3.0");
+}
+
+#[test]
+fn token_of_0_7_0_has_the_permissions_in_its_access_file() {
+    token_has_its_permissions("0.7.0");
+}
+
+fn token_has_its_permissions(release: &str) {
+    let files = Files::unpack(release, "token");
     let node = ServedNode::start_with(&["--access", &files.path("access.toml")]);
     let token = ["--token-file", &files.path("token")];
     let push = |key, flags: &[&str]| node.run(&[&["push", key], flags].concat()).finish(b"new\n");
@@ -181,8 +216,48 @@ fn token_of_0_3_0_has_the_permissions_in_its_access_file() {
 }
 
 #[test]
+#[ignore = "needs Debian's package faketime"]
+fn certificates_of_0_2_0_join_nodes_and_name_a_user() {
+    certificates_join_nodes_and_name_a_user("0.2.0");
+}
+
+#[test]
+#[ignore = "needs Debian's package faketime"]
+fn certificates_of_0_7_0_join_nodes_and_name_a_user() {
+    certificates_join_nodes_and_name_a_user("0.7.0");
+}
+
+/// The certificates are valid during the year 2100, so all processes run in that year.
+fn certificates_join_nodes_and_name_a_user(release: &str) {
+    let files = Files::unpack(release, "certificates");
+    let in_2100 = |mut command: Command| {
+        command.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1").env("FAKETIME", "@2100-06-01 00:00:00");
+        command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+        command
+    };
+    let secured = ["--tls", &files.path("tls"), "--access", &files.path("access.toml")];
+    let start = |flags: &[&str]| ServedNode::start_as(&mut in_2100(serve(&lone_node(&[&secured, flags].concat()))));
+    let first = start(&["--name", "n1"]);
+    let second = start(&["--name", "n2", "--join", &first.peers]);
+
+    let mut push = in_2100(second.command(&["push", "secret", "--tls-ca", &files.path("tls/ca.pem")]));
+    push.args(["--tls-cert", &files.path("tls/ops.pem"), "--tls-key", &files.path("tls/ops.key")]);
+    Process::start(&mut push).finish(b"new\n").with_code(0);
+
+    // Today's program signs with the release's CA.
+    Process::start(&mut in_2100(command(&["cert", "--dir", &files.path("tls"), "n3"]))).wait().with_code(0);
+    let third = start(&["--name", "n3", "--join", &first.peers]);
+    assert_eq!(third.status()["cluster"]["nodes"].as_array().unwrap().len(), 3);
+}
+
+#[test]
 fn cluster_of_0_1_0_forms_again() {
     Files::unpack("0.1.0", "three").start_three().nodes.into_iter().for_each(ServedNode::stop);
+}
+
+#[test]
+fn cluster_of_0_2_0_forms_again() {
+    Files::unpack("0.2.0", "three").start_three().nodes.into_iter().for_each(ServedNode::stop);
 }
 
 #[test]
@@ -203,6 +278,11 @@ fn cluster_of_0_5_0_forms_again_with_its_groups() {
 #[test]
 fn cluster_of_0_6_0_forms_again_with_its_groups() {
     cluster_forms_again_with_its_groups("0.6.0");
+}
+
+#[test]
+fn cluster_of_0_7_0_forms_again_with_its_groups() {
+    cluster_forms_again_with_its_groups("0.7.0");
 }
 
 fn cluster_forms_again_with_its_groups(release: &str) {

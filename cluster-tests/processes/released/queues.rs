@@ -29,6 +29,11 @@ async fn backup_of_0_6_0_restores_its_queues_at_any_date() {
     backup_restores_its_queues("0.6.0").await;
 }
 
+#[tokio::test]
+async fn backup_of_0_7_0_restores_its_queues_at_any_date() {
+    backup_restores_its_queues("0.7.0").await;
+}
+
 async fn backup_restores_its_queues(release: &str) {
     let files = Files::unpack(release, "queues");
     let written = files.answer("backup");
@@ -59,6 +64,11 @@ async fn backup_of_0_6_0_restores_its_windows_and_its_expiring_items() {
     backup_restores_its_windows("0.6.0").await;
 }
 
+#[tokio::test]
+async fn backup_of_0_7_0_restores_its_windows_and_its_expiring_items() {
+    backup_restores_its_windows("0.7.0").await;
+}
+
 async fn backup_restores_its_windows(release: &str) {
     let files = Files::unpack(release, "windows");
     let written = files.answer("saved-three/contents");
@@ -82,6 +92,11 @@ async fn restore_finds_the_queues_in_a_saved_file_of_0_5_0() {
 #[tokio::test]
 async fn restore_finds_the_queues_in_a_saved_file_of_0_6_0() {
     restore_finds_the_queues_in_a_saved_file("0.6.0").await;
+}
+
+#[tokio::test]
+async fn restore_finds_the_queues_in_a_saved_file_of_0_7_0() {
+    restore_finds_the_queues_in_a_saved_file("0.7.0").await;
 }
 
 async fn restore_finds_the_queues_in_a_saved_file(release: &str) {

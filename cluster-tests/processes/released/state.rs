@@ -46,7 +46,16 @@ async fn saved_files_of_a_cluster_of_0_5_0_open_whole() {
 
 #[tokio::test]
 async fn saved_file_of_a_lone_node_of_0_6_0_opens_whole() {
-    let (cluster, written) = saved_files_open_with_queues_and_bodies("0.6.0", "saved-lone", &["n1"]).await;
+    saved_file_of_a_lone_node_opens_whole("0.6.0").await;
+}
+
+#[tokio::test]
+async fn saved_file_of_a_lone_node_of_0_7_0_opens_whole() {
+    saved_file_of_a_lone_node_opens_whole("0.7.0").await;
+}
+
+async fn saved_file_of_a_lone_node_opens_whole(release: &str) {
+    let (cluster, written) = saved_files_open_with_queues_and_bodies(release, "saved-lone", &["n1"]).await;
     let address = cluster.nodes[0].address.parse().unwrap();
     assert_generation_and_tokens_continue(&cluster.nodes[0], &written).await;
     assert_partitions_take_turns(address, 1).await;
@@ -55,7 +64,16 @@ async fn saved_file_of_a_lone_node_of_0_6_0_opens_whole() {
 
 #[tokio::test]
 async fn saved_files_of_a_second_generation_of_0_6_0_open_whole() {
-    let (cluster, written) = saved_files_open_with_queues_and_bodies("0.6.0", "saved-three", &["n1", "n2", "n3"]).await;
+    saved_files_of_a_second_generation_open_whole("0.6.0").await;
+}
+
+#[tokio::test]
+async fn saved_files_of_a_second_generation_of_0_7_0_open_whole() {
+    saved_files_of_a_second_generation_open_whole("0.7.0").await;
+}
+
+async fn saved_files_of_a_second_generation_open_whole(release: &str) {
+    let (cluster, written) = saved_files_open_with_queues_and_bodies(release, "saved-three", &["n1", "n2", "n3"]).await;
     assert_generation_and_tokens_continue(&cluster.nodes[0], &written).await;
     assert_partitions_take_turns(cluster.nodes[0].address.parse().unwrap(), 1).await;
 }
@@ -86,7 +104,16 @@ async fn backup_of_0_5_0_restores_its_values_and_pushed_jobs() {
 
 #[tokio::test]
 async fn backup_of_0_6_0_restores_its_values_its_pushed_jobs_and_its_fair_queue() {
-    let node = backup_restores_values_and_pushed_jobs("0.6.0").await;
+    backup_restores_its_fair_queue_too("0.6.0").await;
+}
+
+#[tokio::test]
+async fn backup_of_0_7_0_restores_its_values_its_pushed_jobs_and_its_fair_queue() {
+    backup_restores_its_fair_queue_too("0.7.0").await;
+}
+
+async fn backup_restores_its_fair_queue_too(release: &str) {
+    let node = backup_restores_values_and_pushed_jobs(release).await;
     let address = node.address.parse().unwrap();
     assert_partitions_take_turns(address, 0).await;
     assert_only_the_evictable_value_gives_way(address).await;
