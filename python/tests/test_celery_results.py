@@ -3,12 +3,13 @@
 import concurrent.futures
 import itertools
 import os
+import threading
 import time
 
 import broky
 import pytest
 from adapters_support import Header, fill_values, released
-from broky.celery import Backend, ResultLostError, _results, _values
+from broky.celery import Backend, ResultLostError, _ended, _results, _values
 from broky.testing import Node
 from celery.exceptions import BackendStoreError, ChordError
 from celery.exceptions import TimeoutError as ResultTimeoutError
@@ -31,7 +32,7 @@ def app(broky_node, tmp_path):
 
 @pytest.fixture
 def small(tmp_path):
-    """An application on a node with 8 MiB for values."""
+    """An application on a node with 8 MiB for values. Results may take 16 MiB."""
     with (
         Node("--memory", "32MiB", "--workers", "1", "--message-max", "128KiB", "--vbuckets", "1") as node,
         Shop(tmp_path, f"broky://{node.address}") as shop,
@@ -42,11 +43,12 @@ def small(tmp_path):
 
 @pytest.fixture
 def calls(monkeypatch):
-    """The name and the key of each call that waits for a node."""
+    """The name and the key of each call that waits for a node. The timer for ended tasks makes none of them."""
     made = []
     for name in ("value", "values", "set_value", "subscribe"):
         def call(self, key, *arguments, name=name, real=getattr(broky.Client, name), **options):  # noqa: B008
-            made.append((name, key))
+            if not isinstance(threading.current_thread(), threading.Timer):
+                made.append((name, key))
             return real(self, key, *arguments, **options)
 
         monkeypatch.setattr(broky.Client, name, call)
@@ -60,18 +62,84 @@ def outcome(app, task_id, timeout=SECONDS):
 def evict(app, task_id):
     """Stores results until this one has given way."""
     for n in range(200):
-        if app.AsyncResult(task_id).state == "PENDING":
+        if app.client.value(f"celery/celery-task-meta-{task_id}") is None:
             return
         app.backend.mark_as_done(f"after {task_id} {n}", "x" * 100_000)
     pytest.fail("the result stays")
+
+
+def flood(app):
+    """Displaces the whole history, with its notices of evictions."""
+    for n in range(400):
+        app.client.push(f"flood {n}", b"x" * 100_000)
+
+
+def test_results_use_the_room_that_queues_leave(app):
+    for n in range(170):
+        app.backend.mark_as_done(f"t{n}", "x" * 900_000)
+    assert app.AsyncResult("t0").state == "SUCCESS"
+
+
+def test_evicted_result_is_lost_and_not_pending_also_after_its_notice(small):
+    for task_id, size in (("small", 1), ("large", 100_000), ("pieces", 300_000)):
+        small.backend.mark_as_done(task_id, "x" * size)
+    small.backend.mark_as_failure("failed", ValueError())
+    evict(small, "failed")
+    flood(small)
+    for task_id in ("large", "pieces", "small", "failed"):
+        result = small.AsyncResult(task_id)
+        until(result.ready)
+        assert result.state == "LOST" and isinstance(result.result, ResultLostError)
+        with pytest.raises(ResultLostError, match="evicted"):
+            outcome(small, task_id)
+    assert small.AsyncResult("waiting").state == "PENDING"
+    small.backend.mark_as_done("last", 1)
+    assert small.AsyncResult("last", parent=small.AsyncResult("large")).get(SECONDS) == 1
+    small.AsyncResult("large").forget()
+    assert small.AsyncResult("large").state == "PENDING"
+
+
+def test_result_that_is_forgotten_before_its_note_is_pending(small):
+    for task_id in ("forgotten", "later"):
+        small.backend.mark_as_done(task_id, 1)
+    small.AsyncResult("forgotten").forget()
+    evict(small, "later")
+    until(small.AsyncResult("later").ready)
+    assert small.AsyncResult("forgotten").state == "PENDING"
+
+
+def test_expired_result_is_pending_while_its_page_lives(app, client, monkeypatch):
+    monkeypatch.setattr(_ended, "PAGES", 1)
+    app.conf.result_expires = 2
+    app.backend.mark_as_done("t", "x" * 100_000)
+    others = map(str, itertools.count())
+
+    def is_pending():
+        app.backend.mark_as_done(next(others), "x" * 100_000)
+        time.sleep(0.2)
+        return app.AsyncResult("t").state == "PENDING"
+
+    until(is_pending)
+    assert _ended._hash("celery/celery-task-meta-t") in client.value("celery/ended/0").payload
+
+
+def test_concurrent_ends_share_a_page_of_bounded_size(small, monkeypatch):
+    monkeypatch.setattr(_ended, "PAGES", 1)
+    ended = _ended.Ended(small.client, "celery", None)
+    keys = [str(n) for n in range(150)]
+    with concurrent.futures.ThreadPoolExecutor(4) as pool:
+        list(pool.map(lambda key: ended.add(key, 1, at_once=True), keys[:100]))
+    assert ended.evicted(keys) == keys[:100]
+    for key in keys[100:]:
+        ended.add(key, 1, at_once=True)
+    assert len(ended.evicted(keys)) == 100 and ended.evicted(keys[100:]) == keys[100:]
 
 
 def test_evicted_result_is_a_named_error_and_an_evicted_start_is_not(small):
     small.backend.mark_as_started("running")
     small.backend.mark_as_started("done")
     small.backend.mark_as_done("done", 1)
-    for n in range(400):
-        small.client.push(f"flood {n}", b"x" * 100_000)
+    flood(small)
     evict(small, "done")
     evict(small, "running")
     with pytest.raises(ResultLostError, match="evicted"):
@@ -131,7 +199,7 @@ def test_result_of_the_stated_size_returns_and_is_forgotten(app, client):
     app.backend.mark_as_done("t", "y" * (2 << 20))
     assert outcome(app, "t") == text
     app.AsyncResult("t").forget()
-    assert not client.values("celery/*")
+    assert not client.values("celery/celery-*")
 
 
 def test_result_above_the_limit_or_without_a_piece_is_a_named_error(small, monkeypatch):

@@ -71,7 +71,7 @@ fn status_names_evicted_and_rejected_values() {
         let args = [&["push", key, "--retain", "--chunk", "whole"], flags].concat();
         node.run(&args).finish(&vec![b'x'; 1_000_000]).with_code(code);
     };
-    (0..6).for_each(|number| write(&format!("result.{number}"), &["--evictable"], 0));
+    (0..10).for_each(|number| write(&format!("result.{number}"), &["--evictable"], 0));
     until("two are evicted", || (metric(&node.admin, "broky_evicted_values_total ") >= 2.0).then_some(()));
     let status = until("values give way", || Some(text(&node, &["status"])).filter(|it| it.contains("give way")));
     assert!(["well: ", "give way, and now last", "raise --memory"].iter().all(|it| status.contains(it)), "{status}");

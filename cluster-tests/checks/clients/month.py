@@ -179,7 +179,7 @@ class Month:
             "site MiB": resident_bytes(self.site.process.pid) // MIB,
             "values MiB": round(max(node.metric("broky_retained_bytes") + node.metric("broky_evictable_bytes") for node in nodes) / MIB),
             "results": results,
-            "other values": len(keys) - results,
+            "other values": sum("/ended/" not in key for key in keys) - results,  # the pages of ended tasks fill up slowly
             "groups": len(groups),
             "members": sum(len(group["members"]) for group in groups),
             "connections": round(sum(node.metric("broky_connections_open") for node in nodes)),
@@ -202,7 +202,7 @@ class Month:
         fills = self.load.stored_bytes() / MEMORY
         assert fills >= self.days / 2, f"the results have filled the memory only {fills:.1f} times"
         first = next(task for task, size in self.load.tasks.items() if size)
-        assert self.site("state", first).result() == "PENDING", "the oldest result has not given way"
+        assert self.site("state", first).result() == "LOST", "the oldest result has not given way"
         self.load.wait_for("an ordinary value is kept", lambda: get(self.cluster.clients[0], "/v1/values/setting") == "kept")
         return f"results filled the memory {fills:.1f} times"
 

@@ -17,6 +17,7 @@ use thiserror::Error;
 
 use self::census::{Census, PublishedCensus};
 use crate::ids::ShardId;
+use crate::room::Room;
 
 /// An account rounds the memory in use up to a multiple of this size.
 const GRAIN_BYTES: usize = 16 << 10;
@@ -264,13 +265,19 @@ impl Budget {
         self.common_bytes() / 4
     }
 
-    /// The memory that evictable values may use beside `value_bytes` of other values: the rest of the room for values. When the
-    /// others fill that room, a sixteenth of the common memory remains, so that a new evictable value can still be read.
-    pub(crate) fn evictable_bytes_max(&self, value_bytes: usize) -> usize {
-        self.retained_bytes_max()
-            .saturating_sub(value_bytes)
-            .max(self.common_bytes() / 16)
-            .min(self.evictable_cap_bytes)
+    /// The memory that evictable values may use beside other values and groups.
+    ///
+    /// All three together may take half of the common memory. The history of the same writes fills the other half. Evictable values
+    /// always have the rest of the room for values, and a sixteenth of the common memory, so that a new one can still be read.
+    pub(crate) fn evictable_bytes_max(&self, room: &Room) -> usize {
+        let unreserved_bytes = self.kept_bytes_max().saturating_sub(self.reserved_bytes.load(Relaxed));
+        let half_bytes = (self.common_bytes() / 2).min(unreserved_bytes);
+        let idle_bytes = half_bytes.saturating_sub(room.values.used_bytes + room.groups.used_bytes);
+        idle_bytes.max(room.values.free_bytes()).max(self.evictable_bytes_min()).min(self.evictable_cap_bytes)
+    }
+
+    fn evictable_bytes_min(&self) -> usize {
+        self.common_bytes() / 16
     }
 
     /// Gives evictable values at most this much room. The simulator writes too few values to fill a real budget.
@@ -338,7 +345,7 @@ impl Budget {
         vec![
             ("shares", Self::reserved_bytes_max(self.limit_bytes)),
             ("values", self.retained_bytes_max()),
-            ("evictable", self.evictable_bytes_max(self.retained_bytes_max())),
+            ("evictable", self.evictable_bytes_min()),
             ("queues", self.backlog_share_bytes()),
             ("groups", self.group_bytes_max()),
             ("producers", shards * self.producer_bytes_max()),

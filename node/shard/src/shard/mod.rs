@@ -316,8 +316,9 @@ impl Shard {
 
     #[inline]
     fn retainer(&mut self) -> Retainer<'_> {
-        let Self { delivery, config, cluster, logs, retention, stats, .. } = self;
-        Retainer { retained: delivery.retained_mut(), config, cluster, logs, retention, stats }
+        let Self { delivery, memory, config, cluster, logs, retention, stats, .. } = self;
+        let group_heap_bytes = memory.group_heap_bytes;
+        Retainer { retained: delivery.retained_mut(), group_heap_bytes, config, cluster, logs, retention, stats }
     }
 
     #[inline]

@@ -1,7 +1,7 @@
 //! Removes evictable values when the room for values is short.
 //!
-//! Evictable values count towards no limit that rejects a write. They use the room that the other values leave. Beyond it, each
-//! node marks its oldest ones as *surplus*, whether it leads or follows their vbuckets. A follower names its newest surplus value in
+//! Evictable values count towards no limit that rejects a write. They use the room that other values and groups leave. Beyond it,
+//! each node marks its oldest ones as *surplus*, whether it leads or follows their vbuckets. A follower names its newest surplus value in
 //! each acknowledgement, and the leader marks all values up to that one. So the node with the least room decides.
 //! The values in a user's [share](crate::shares) follow the same rules within that share.
 //!
@@ -18,6 +18,7 @@ use broky_proto::time::PushTime;
 use bytes::Bytes;
 
 use super::Retainer;
+use crate::room::Room;
 use crate::shares::exchange_oldest;
 
 /// For each value that a step may remove, it may skip this many values of other leaders.
@@ -64,8 +65,8 @@ impl Retainer<'_> {
             self.retained.evictable_mut().spare_all();
         }
         let others = self.config.memory.sum_of_others(self.config.shard);
-        let common_room = self.config.memory.evictable_bytes_max(self.retained.value_bytes() + others.value_bytes);
         let config = self.config;
+        let common_room = config.memory.evictable_bytes_max(&Room::of(config, self.retained, self.group_heap_bytes));
         self.retained.evictable_mut().mark(values_max, |pool| {
             let (room, kept_bytes, others_ns) = match pool.share() {
                 Some(share) => (room_in(share), share.evictable_bytes(), exchange_oldest(config, share, pool)),

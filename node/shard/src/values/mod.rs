@@ -65,6 +65,7 @@ pub(crate) struct Retainer<'a> {
     pub(crate) cluster: &'a ClusterView,
     pub(crate) logs: &'a Logs,
     pub(crate) retained: &'a mut Retained,
+    pub(crate) group_heap_bytes: usize,
     pub(crate) retention: &'a mut Retention,
     pub(crate) stats: &'a mut ShardStats,
 }

@@ -16,6 +16,7 @@ use crate::pair::{Pair, codes, message};
 use crate::world::{MEMORY_BYTES, World, push_time, ticket_of};
 
 const ROOM_BYTES: usize = MEMORY_BYTES / 4;
+const IDLE_ROOM_BYTES: usize = MEMORY_BYTES / 2;
 
 fn value(number: usize, bytes: usize) -> Message {
     Message { retain: true, ..message(&number.to_string(), bytes) }
@@ -71,11 +72,25 @@ fn writes_alone_keep_the_memory_level_and_the_newest_values() {
     write_results(&mut pair, 1..1_000, 5_000);
     for number in 1_000..1_040 {
         write_results(&mut pair, number..number + 1, 1 << 20);
-        assert!(pair.leader.delivery().retained().bytes() < ROOM_BYTES + (2 << 20));
+        assert!(pair.leader.delivery().retained().bytes() < IDLE_ROOM_BYTES + (2 << 20));
     }
     settle(&mut pair);
-    assert_eq!([numbers(&pair.leader), numbers(&pair.other)], [[0, 1_037, 1_038, 1_039]; 2]);
-    assert_eq!(pair.leader.stats().evicted_values, 1_036);
+    assert_eq!(
+        [numbers(&pair.leader), numbers(&pair.other)],
+        [[0, 1_033, 1_034, 1_035, 1_036, 1_037, 1_038, 1_039]; 2]
+    );
+    assert_eq!(pair.leader.stats().evicted_values, 1_032);
+}
+
+#[test]
+fn results_use_the_room_of_groups_until_those_need_it() {
+    let mut pair = Pair::new(MEMORY_BYTES);
+    write_results(&mut pair, 0..8, 1_000_000);
+    for (group_bytes, oldest) in [(0, 0), (2_000_000, 2), (MEMORY_BYTES / 2, 4)] {
+        pair.leader.set_group_bytes(group_bytes, &mut pair.outs[0]);
+        settle(&mut pair);
+        assert_eq!(numbers(&pair.leader), Vec::from_iter(oldest..8));
+    }
 }
 
 #[test]
@@ -89,20 +104,20 @@ fn other_values_have_the_whole_room_beside_uncommitted_results() {
     settle(&mut pair);
     write_results(&mut pair, 300..301, 1_000_000);
     settle(&mut pair);
-    assert_eq!(numbers(&pair.other), [0, 1, 2, 3, 300]);
+    assert_eq!(numbers(&pair.other), [0, 1, 2, 3, 104, 105, 106, 300]);
     assert_eq!(pair.push(vec![value(300, 1_000_000)]), [RetainedFull], "a result reserves no room");
 }
 
 #[test]
 fn leader_evicts_for_a_follower_with_less_room_also_after_its_restart() {
     let mut pair = Pair::with_memories([4 * MEMORY_BYTES, MEMORY_BYTES]);
-    write_results(&mut pair, 0..60, 100_000);
+    write_results(&mut pair, 0..60, 200_000);
     pair.add_follower();
     settle(&mut pair);
     assert_eq!(numbers(&pair.other), Vec::from_iter(19..60));
     pair.reload_other();
     settle(&mut pair);
-    write_results(&mut pair, 60..70, 100_000);
+    write_results(&mut pair, 60..70, 200_000);
     settle(&mut pair);
     assert_eq!(numbers(&pair.other), Vec::from_iter(29..70));
     assert_eq!(numbers(&pair.leader), numbers(&pair.other));
@@ -112,8 +127,8 @@ fn leader_evicts_for_a_follower_with_less_room_also_after_its_restart() {
 fn eviction_spares_an_uncommitted_replacement() {
     let mut pair = Pair::new(MEMORY_BYTES);
     pair.add_follower();
-    write_results(&mut pair, 0..4, 1_000_000);
-    write(&mut pair.leader, 4, result(4, 1_000_000), &mut pair.outs[0]);
+    write_results(&mut pair, 0..4, 2_000_000);
+    write(&mut pair.leader, 4, result(4, 2_000_000), &mut pair.outs[0]);
     pair.leader.flush(&mut pair.outs[0]);
     write(&mut pair.leader, 5, value(0, 1), &mut pair.outs[0]);
     pair.carry();
@@ -131,7 +146,7 @@ fn idle_shard_gives_up_older_values_and_a_stalled_one_stops_no_other() {
         let mut number = 0;
         for shard in [0; 10].into_iter().chain([1; 30]) {
             let shard = &mut world.shards[shard];
-            number = (number + 1..999).find(|number| write(shard, *number, result(*number, 500_000), out)).unwrap();
+            number = (number + 1..999).find(|number| write(shard, *number, result(*number, 1_000_000), out)).unwrap();
             shard.flush(out);
             world.shards.iter_mut().skip(is_stalled.into()).for_each(|shard| evict(shard, out));
         }
@@ -154,7 +169,7 @@ fn results_do_not_use_up_the_limit_of_their_user() {
 #[test]
 fn steady_writes_do_not_keep_the_timer_from_revisiting_surplus_values() {
     let mut pair = Pair::new(MEMORY_BYTES);
-    write_results(&mut pair, 0..5, 1_000_000);
+    write_results(&mut pair, 0..5, 2_000_000);
     assert!(pair.leader.delivery().retained().evictable().has_due());
     let now = push_time(2_000_000_000);
     let mut step = || pair.leader.evict_values(now, &mut pair.outs[0]).unwrap();
@@ -181,7 +196,7 @@ fn results_displace_only_those_of_their_own_share_also_for_a_follower() {
     write_results(&mut pair, 100..108, 10_000);
     settle(&mut pair);
     assert_eq!(numbers(&pair.other), [0, 106, 107]);
-    write_results(&mut pair, 200..206, 1_000_000);
+    write_results(&mut pair, 200..206, 2_000_000);
     settle(&mut pair);
     assert_eq!(numbers(&pair.other), [106, 107, 202, 203, 204, 205]);
 }

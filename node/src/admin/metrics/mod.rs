@@ -235,7 +235,7 @@ fn record_storage(storage: Storage) {
     );
     gauge("broky_retained_max_bytes", storage.retained_max_bytes).help("Most memory that retained values may use.");
     gauge("broky_evictable_bytes", storage.evictable_bytes)
-        .help("Memory of evictable values. They use the room that the other values leave.");
+        .help("Memory of evictable values. They use the room that other values and groups leave.");
     seconds("broky_evicted_after_seconds", storage.evicted_after_seconds.unwrap_or_default())
         .help("How long evictable values last now; 0 after 10 minutes without an eviction. Too low: raise --memory.");
     gauge("broky_backlogs_bytes", storage.backlog_bytes).help(

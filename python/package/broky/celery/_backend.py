@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
+import os
 import re
 import time
 import warnings
@@ -24,17 +25,22 @@ from broky.kombu import _settings
 
 from . import _retries
 from ._chord import Chord, shared_chord
-from ._errors import NoRoomError, log, translated
+from ._ended import Ended, shared_ended
+from ._errors import NoRoomError, ResultLostError, evicted_error, log, translated
 from ._results import MARK, Results, payload_of
-from ._values import TTL_SECONDS_MAX, Content
-from ._watch import Watch, read_many
+from ._values import TTL_SECONDS_MAX, Content, read_many
+from ._watch import Watch
 
 Meta = dict[str, Any]
+
+LOST = "LOST"
+"""The state of a task that has ended, and whose result is gone. FAILURE would also fail the later tasks of its chain."""
 
 
 class Backend(KeyValueStoreBackend):
     """The result backend for URLs that begin with `broky://`."""
 
+    READY_STATES = states.READY_STATES | {LOST}
     supports_autoexpire = True
     supports_native_join = True
 
@@ -56,7 +62,10 @@ class Backend(KeyValueStoreBackend):
 
     @functools.cached_property
     def _results(self) -> Results:
-        return Results(self._client, self._ttl, lambda payload: self.decode(payload)["status"])
+        return Results(self._client, self._ttl, lambda payload: self.decode(payload)["status"], self._ended)
+
+    def _ended(self) -> Ended:
+        return shared_ended(self._client, self._settings.prefix, self._ttl, os.getpid())
 
     def as_uri(self, include_password: bool = False) -> str:
         url = self.url or "broky://"
@@ -85,9 +94,23 @@ class Backend(KeyValueStoreBackend):
         values = self._results.values(name)
         with translated(BackendStoreError):
             old = values.read(name)
+            if key.startswith(self.task_keyprefix):
+                self._ended().forget(name, old.offset if old else None)
             values.remove([name, name + MARK])
             if old is not None:
                 values.remove_pieces(old.headers)
+
+    def _get_task_meta_for(self, task_id: str) -> Meta:
+        key = self.get_key_for_task(task_id)
+        try:
+            if payload := self.get(key):
+                return dict(self.decode_result(payload))
+            with translated(BackendGetMetaError):
+                for name in _retries.patiently(self._ended().evicted, [self._key(key)]):
+                    raise evicted_error(name)
+        except ResultLostError as error:
+            return {"status": LOST, "result": error, "task_id": str(task_id)}
+        return {"status": states.PENDING, "result": None}
 
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **_: Any
@@ -128,7 +151,7 @@ class Backend(KeyValueStoreBackend):
         """Yields the results as they become ready. `on_message` also gets the states before that."""
         pending = {self._key(self.get_key_for_task(task_id)): str(task_id) for task_id in task_ids}
         deadline = math.inf if timeout is None else time.monotonic() + timeout
-        watch = Watch(self._client, pending, self._key(self.task_keyprefix), deadline)
+        watch = Watch(self._client, self._ended(), pending, self._key(self.task_keyprefix), deadline)
         intervals = 0
         with contextlib.closing(watch.changes(0.5 if interval is None else interval)) as changes:
             for change in changes:

@@ -38,6 +38,10 @@ class RareWarning:
             log.warning(self._text, *arguments)
 
 
+def evicted_error(key: str) -> ResultLostError:
+    return ResultLostError(f"broky: {key} was evicted because the values were full; raise --memory to keep more")
+
+
 @contextlib.contextmanager
 def translated(kind: Callable[[str], BackendError]) -> Iterator[None]:
     """Raises Celery's exception for one of broky."""

@@ -17,6 +17,7 @@ from celery import states
 
 import broky
 
+from ._ended import Ended
 from ._errors import NoRoomError, RareWarning, ResultLostError
 from ._retries import patiently
 from ._values import LOST, MESSAGE_BYTES_MAX, PIECES, TOO_LARGE, Content, Values, unchanged
@@ -24,15 +25,18 @@ from ._values import LOST, MESSAGE_BYTES_MAX, PIECES, TOO_LARGE, Content, Values
 STATE = "celery-state"
 """The header of a stand-in with the task's real state."""
 MARK = "/unfinished"
+LARGE_BYTES = 64 << 10
+"""Results from this size on can fill the room within a second. So `Ended` notes them at once."""
 
 _no_room = RareWarning("tasks continue, but %s and perhaps further results are not stored: %s")
 
 
 class Results:
-    def __init__(self, client: broky.Client, ttl: float | None, state_in: Callable[[bytes], str]) -> None:
+    def __init__(self, client: broky.Client, ttl: float | None, state_in: Callable[[bytes], str], ended: Callable[[], Ended]) -> None:
         self._client = client
         self._ttl = ttl
         self._state_in = state_in
+        self._ended = ended
         self._unfinished: tuple[str, int | None] = ("", None)
         """The key and the offset of the last unfinished state. The task's next write then needs no read."""
 
@@ -55,6 +59,7 @@ class Results:
         return Values(self._client, key, self._ttl, evictable=True)
 
     def _write(self, values: Values, key: str, state: str, content: Content) -> None:
+        is_large = PIECES in content.headers or len(content.payload) >= LARGE_BYTES
         last_key, last_offset = self._unfinished
         expected = last_offset if last_key == key else None
         old = None
@@ -65,6 +70,7 @@ class Results:
                 old = None  # an attempt without an answer has stored it, so its pieces must stay
             elif old is not None and self._is_success(old):
                 values.remove_pieces(content.headers)
+                self._ended().add(key, old.offset, at_once=is_large)
                 return
         if old is not None:
             values.remove_pieces(old.headers)
@@ -72,6 +78,8 @@ class Results:
         self._unfinished = ("", None) if is_ready or content.headers else (key, offset)
         if not is_ready or expected is not None:
             values.write_soon(key + MARK, b"" if is_ready else b"1")
+        if is_ready:
+            self._ended().add(key, offset, at_once=is_large)
 
     def _is_success(self, value: broky.Message) -> bool:
         return bool((value.headers.get(STATE, b"").decode() or self._state_in(value.payload)) == states.SUCCESS)

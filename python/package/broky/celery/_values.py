@@ -25,6 +25,7 @@ PAYLOAD_BYTES_MAX = 128 << 20
 MESSAGE_BYTES_MAX = 4095 << 10
 """The highest `--message-max`."""
 PIECE_BYTES_MAX = 256 << 10
+KEYS_PER_CALL = 1024
 TOO_LARGE = ("MESSAGE_TOO_LARGE", "BATCH_TOO_LARGE", "LIMIT_EXCEEDED")
 
 PIECES = "celery-pieces"
@@ -108,7 +109,7 @@ class Values:
     def write_soon(self, key: str, payload: bytes) -> None:
         """Does not wait for the outcome."""
         options = self._options if payload else {}
-        _producer(self._client, os.getpid()).push(key, payload, retain=True, partition=self._partition, **options)
+        producer_of(self._client, os.getpid()).push(key, payload, retain=True, partition=self._partition, **options)
 
     def renew(self, values: Iterable[broky.Message]) -> None:
         """Restarts the time to live of the values that are unchanged."""
@@ -123,7 +124,7 @@ class Values:
             self.remove(self._piece_keys(headers))
 
     def _push_all(self, writes: list[tuple[str, bytes, dict[str, Any]]]) -> None:
-        push = functools.partial(_producer(self._client, os.getpid()).push, retain=True)
+        push = functools.partial(producer_of(self._client, os.getpid()).push, retain=True)
         for ticket in [push(key, payload, partition=self._partition_of(key), **options) for key, payload, options in writes]:
             try:
                 with contextlib.suppress(broky.ConditionFailedError):
@@ -141,6 +142,15 @@ class Values:
         return None if key == self._partition else self._partition
 
 
+def read_many(client: broky.Client, keys: list[str]) -> list[broky.Message]:
+    """The values of those keys that have one."""
+    if len(keys) == 1:
+        value = client.value(keys[0])
+        return [] if value is None else [value]
+    batches = (keys[start : start + KEYS_PER_CALL] for start in range(0, len(keys), KEYS_PER_CALL))
+    return [value for batch in batches for value in client.values([literal(key) for key in batch], partitions=batch)]
+
+
 def unchanged(offset: int | None) -> dict[str, Any]:
     """The condition that a key still has the value with this offset, or still has none."""
     return {"if_absent": True} if offset is None else {"if_offset": offset}
@@ -152,6 +162,6 @@ def _raise_if_full(error: broky.PushRejectedError) -> None:
 
 
 @functools.cache
-def _producer(client: broky.Client, _pid: int) -> broky.Producer:
+def producer_of(client: broky.Client, _pid: int) -> broky.Producer:
     """A producer works only in the process that has created it."""
     return client.producer(check=False, message_bytes_max=sys.maxsize)

@@ -1,7 +1,8 @@
 """Waits for results by a subscription.
 
 A key without a value usually belongs to a waiting task. But its result can also be evicted, or pushed as a plain message
-for lack of room. The log shows both. Reading the log costs more, so it happens once for a key, after an idle interval.
+for lack of room. The log shows both for a while, and `Ended` knows an eviction for longer. Reading them costs more, so it
+happens once for a key, after an idle interval.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ import broky
 from broky.kombu._settings import literal
 
 from . import _retries
-from ._errors import ResultLostError, translated
+from ._ended import Ended
+from ._errors import evicted_error, translated
 from ._results import MARK, payload_of
-
-KEYS_PER_CALL = 1024
+from ._values import KEYS_PER_CALL, read_many
 
 T = TypeVar("T")
 Change = tuple[str, bytes]
@@ -28,9 +29,10 @@ Change = tuple[str, bytes]
 
 
 class Watch:
-    def __init__(self, client: broky.Client, pending: Collection[str], beginning: str, deadline: float) -> None:
+    def __init__(self, client: broky.Client, ended: Ended, pending: Collection[str], beginning: str, deadline: float) -> None:
         """The caller removes each ready key from `pending`. All keys start with `beginning`."""
         self._client = client
+        self._ended = ended
         self._pending = pending
         self._beginning = beginning
         self._deadline = deadline
@@ -88,6 +90,7 @@ class Watch:
             return
         try:
             latest, evicted = self._read_log(keys)
+            evicted.update(self._ended.evicted(keys))
         except broky.Error as error:
             if not error.retryable:
                 raise
@@ -96,7 +99,7 @@ class Watch:
         yield from self._news(latest)
         for key in evicted:
             if key in self._pending:
-                raise ResultLostError(f"broky: {key} was evicted because the values were full; raise --memory to keep more")
+                raise evicted_error(key)
 
     def _read_log(self, keys: list[str]) -> tuple[Iterable[broky.Message], set[str]]:
         """The last state of each key in the log, and the keys of which only the eviction of a result is left."""
@@ -131,12 +134,3 @@ class Watch:
     def _call(self, call: Callable[..., T], *arguments: Any, **options: Any) -> T:
         with _retries.until(self._deadline):
             return _retries.patiently(call, *arguments, **options)
-
-
-def read_many(client: broky.Client, keys: list[str]) -> list[broky.Message]:
-    """The values of those keys that have one."""
-    if len(keys) == 1:
-        value = client.value(keys[0])
-        return [] if value is None else [value]
-    batches = (keys[start : start + KEYS_PER_CALL] for start in range(0, len(keys), KEYS_PER_CALL))
-    return [value for batch in batches for value in client.values([literal(key) for key in batch], partitions=batch)]
