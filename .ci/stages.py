@@ -290,6 +290,8 @@ TABLE = [
           scripts/build-released 0.5.0 --dev
           "$(scripts/build-released 0.5.0 --source)/scripts/build-wheel" --dev --out target/ci/wheel-0.5.0""",
           tools=("linux", "history", "wheels"), locks="released", variables={"CARGO_INCREMENTAL": "0"}),
+    Stage("build-0.6.0", (), COMPUTES, "release 0.6.0, with little optimization", "scripts/build-released 0.6.0 --dev",
+          tools=("linux", "history"), locks="released"),
     Stage("build-0.3.0", (), COMPUTES, "release 0.3.0, with little optimization", "scripts/build-released 0.3.0 --dev",
           tools=("linux", "history"), locks="released"),
     Stage("build-old-wheel", (), COMPUTES, "the Python client of the last release, without optimization",
@@ -319,6 +321,9 @@ TABLE = [
     Stage("released-programs", LONG, STRAINS, "the last release's own tests, checks and examples, on today's packages and nodes",
           f"scripts/check released-programs --binary {BROKY} --wheel {WHEEL}/*.whl", needs=("build-release", "build-wheel", "build-go"),
           tools=("linux", "history", "languages", "curl", "browser", "jwt", "mosquitto", "openssl"), minutes_max=HOURS),
+    Stage("upgrade-0.6.0", LONG, STRAINS, "the upgrade from 0.6.0",
+          f"scripts/check upgrade --binary {BROKY} --release 0.6.0 --old target/released/0.6.0/broky-dev",
+          needs=("build-release", "build-0.6.0", "build-go"), tools=("linux", "history", "languages", "clients")),
     Stage("upgrade-0.5.0", LONG, STRAINS, "the upgrade from 0.5.0, with its workers, and the refusal of newer features meanwhile", f"""
           scripts/check upgrade --binary {BROKY} --release 0.5.0 --old target/released/0.5.0/broky-dev
           scripts/check upgrade-workers --binary {BROKY} --wheel {WHEEL}/*.whl --release 0.5.0 \\

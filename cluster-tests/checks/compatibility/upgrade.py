@@ -17,7 +17,9 @@ The rest depends on the release:
                   packages for TypeScript and Go run through the upgrade. They need go, node and npm.
     only 0.5.0    While an old node lives, a time limit and `fair` are refused. Afterwards they work.
     from 0.6.0    A time limit and `fair` must survive. The files of a planned stop must load whole, and a set `--memory` must
-                  hold as much history. The retry keys and resume tokens of `PubSub` must work at nodes of both versions.
+                  hold as much history.
+    only 0.6.0    The retry keys and resume tokens of `PubSub` must work at nodes of both versions.
+    from 0.7.0    So must short tokens, and retries of each kind over HTTP and `PubSub`, with and without users.
 
 Release 0.2.0 has no backlogs, and saves no groups. Its nodes can skip messages when their copies fall out of sync, which a busy
 machine causes. So a subscriber at such a node may miss a few messages, and a group may miss the same ones. New
@@ -46,16 +48,17 @@ from checks.compatibility.upgrade_history import check_history, check_saved_file
 from checks.compatibility.upgrade_jobs import EnqueuedJobs
 from checks.compatibility.upgrade_limits import TimeLimits
 from checks.compatibility.upgrade_packages import Programs, install_packages
+from checks.compatibility.upgrade_retries import check_retries
 from checks.compatibility.upgrade_schedules import StoredSchedules
 from checks.mqtt.wire import PUBCOMP, PUBREC, PUBREL, Reason, connect, equal, publish_packet, resume, short, try_connect
 from checks.nodes import Cluster, Node, Processes, get, post, wait_for
-from checks.script import RELEASES, ROOT, need_binary, new_parser, side_by_side
+from checks.script import RELEASES, ROOT, need_binary, new_parser, run_part, side_by_side
 from checks.traffic import KEYS, Client, Counts, Group, Producer, Reader, start_client
 
 T = TypeVar("T")
 WITHOUT_MQTT = ("0.2.0", "0.3.0")
 BEFORE_0_5 = (*WITHOUT_MQTT, "0.4.0")
-TODAYS_LEVEL = 10  # see ring/src/level.rs
+TODAYS_LEVEL = 11  # see ring/src/level.rs
 OLD_WORKERS = 4
 NEW_WORKERS = (1, 4, 16, 2, 7)  # by node
 MEMORY = "256MiB"  # enough for 16 workers, and no message is evicted
@@ -94,8 +97,13 @@ def main() -> None:
         passed &= side_by_side({f"accident, {old} old": partial(check_accident, options, old) for old in (0, 1)})
     if options.release not in (*BEFORE_0_5, "0.5.0"):
         passed &= side_by_side({"saved": partial(check_saved_files, options.old, options.binary),
-                                "retry keys": partial(check_retry_keys, options.old, options.binary),
                                 "history": partial(check_history, options.old, options.binary)})
+    if options.release == "0.6.0":
+        passed &= run_part("retry keys", partial(check_retry_keys, options.old, options.binary))
+    elif options.release not in (*BEFORE_0_5, "0.5.0"):
+        retries = partial(check_retries, options.old, options.binary, TODAYS_LEVEL)
+        passed &= run_part("retries", partial(retries, has_users=False))
+        passed &= run_part("retries of users", partial(retries, has_users=True))
     sys.exit(0 if passed else 1)
 
 

@@ -1,4 +1,4 @@
-"""The part of `scripts/check upgrade` about the retry keys and resume tokens of `PubSub`. Needs the Python package grpcio-tools."""
+"""The part of `scripts/check upgrade` about `PubSub` beside nodes of 0.6.0. Needs the Python package grpcio-tools."""
 
 from __future__ import annotations
 

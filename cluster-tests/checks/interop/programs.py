@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import importlib
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -28,9 +27,9 @@ def prepare_all(folder: Path) -> dict[str, Commands]:
     return {"python": prepare_python(folder), "go": prepare_go(folder), "java": prepare_java(folder)}
 
 
-def save_programs(folder: Path, language: str) -> None:
+def save_programs(folder: Path, language: str, source: Path = ROOT) -> None:
     """The first line of each block names its file."""
-    for block in code_blocks(PAGE, language):
+    for block in code_blocks(str(source / PAGE), language):
         (folder / block.split()[1]).write_text(block)
 
 
@@ -38,9 +37,9 @@ def verbs_of(*program: str) -> Commands:
     return {"push": [*program, "push"], "sub": [*program, "sub"], "work": [*program, "work", "NAME"]}
 
 
-def prepare_python(folder: Path) -> Commands:
+def prepare_python(folder: Path, source: Path = ROOT) -> Commands:
     subprocess.run(code_blocks(PAGE, "sh")[1], shell=True, cwd=folder, check=True)
-    save_programs(folder, "python")
+    save_programs(folder, "python", source)
     return {"push": [sys.executable, "batches.py"], "sub": [sys.executable, "feed.py", "sub"],
             "work": [sys.executable, "worker.py", "NAME"]}
 
@@ -79,8 +78,3 @@ def prepare_java(folder: Path) -> Commands:
     classes = subprocess.check_output(["bash", "-ec", script], cwd=folder, text=True).strip()
     # Many of these programs share a small machine.
     return verbs_of("java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx128m", "-Xshare:auto", "-cp", classes, "Feed")
-
-
-def released_feed(source: Path) -> str:
-    """The one Python program that a release has in its manual."""
-    return str(re.findall(r"```python\n(.*?)```", (source / PAGE).read_text(), re.DOTALL)[0])

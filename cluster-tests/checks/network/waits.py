@@ -1,6 +1,6 @@
 """Judges the waits of each kind of client while its node is cut off, frozen or killed: directly, and behind nginx and HAProxy.
 
-    scripts/check waits --wheel FILE [--binary target/release/broky] [--quick] [--release 0.6.0 --old BINARY] [PART ...]
+    scripts/check waits --wheel FILE [--binary target/release/broky] [--quick] [--release last --old BINARY] [PART ...]
 
 Each node has a pusher, a subscriber and a worker of each kind. Each pusher gets a line four times a second, and each reader gets a
 message as often. A wait is the time between two of a client's results. A fault lasts longer than each limit.
@@ -29,7 +29,7 @@ from pathlib import Path
 
 from checks.clients.languages import DRIVERS, install_go, install_typescript
 from checks.interop.channels import KEY, NARROW, PUSH, SUBSCRIBE
-from checks.interop.programs import prepare_go, prepare_java, prepare_python, released_feed
+from checks.interop.programs import prepare_go, prepare_java, prepare_python
 from checks.network.lab import Lab
 from checks.network.proxies import start_haproxy, start_nginx
 from checks.nodes import post, wait_for
@@ -76,7 +76,7 @@ def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--wheel", required=True, help="the Python package")
     parser.add_argument("--quick", action="store_true", help="three nodes and one cut; each client must continue, in any time")
-    parser.add_argument("--release", help="take the libraries and the manual's program of this release, and only cut")
+    parser.add_argument("--release", help="take the libraries and the manual's programs of this release, and only cut")
     parser.add_argument("--old", help="the program of that release")
     parser.add_argument("only", nargs="*", metavar="PART")
     options = parser.parse_args()
@@ -100,14 +100,10 @@ def install(folder: Path, options: argparse.Namespace) -> list[Kind]:
     broky = str(Path(options.old or options.binary).resolve())
     node, script = install_typescript(folder.parent / "typescript", source, DRIVERS / "lines.mjs")
     python = [sys.executable, str(DRIVERS / "lines.py")]
-    stock = {"grpc-python": prepare_python(folder), "grpc-go": prepare_go(folder, source)}
-    single = {"push": [sys.executable, "feed.py", "push"]}
-    if options.release:
-        (folder / "feed.py").write_text(released_feed(source))
-        stock["grpc-python"].update(single)
-        stock = {name: {verb: verbs[verb] for verb in ("push", "sub")} for name, verbs in stock.items()}
-    else:
-        stock |= {"grpc-single": single, "grpc-java": prepare_java(folder)}
+    stock = {"grpc-python": prepare_python(folder, source), "grpc-go": prepare_go(folder, source),
+             "grpc-single": {"push": [sys.executable, "feed.py", "push"]}}
+    if not options.release:
+        stock["grpc-java"] = prepare_java(folder)
 
     def commands(program: list[str], verbs: str = "push sub work") -> dict[str, list[str]]:
         return {verb: [*program, verb, "NAME"] for verb in verbs.split()}
