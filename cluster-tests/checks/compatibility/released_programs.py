@@ -30,10 +30,13 @@ from checks.script import RELEASES, ROOT, new_parser, released_source, run_part
 
 PARTS = ("go", "clients", "rust", "workers", "python", "jobs", "recipes")
 PACKAGES = ("clients/go", "clients/typescript", "python/package")
-# The release's lines with these texts are removed, by file. Give each its reason: a private name, or a corrected result.
-EXCLUDED = {
-    # A token for an explicit http:// URL is no longer an error, because programs of 0.5.0 send it to sidecars.
-    "scripts/check/clients_tls.py": ['"token in clear text")'],
+# These texts of the release are replaced, by file. Give each its reason: a private name, or a corrected result.
+REPLACED = {
+    # An evicted result is no longer called pending.
+    "python/tests/test_celery_results.py": {'.state == "PENDING"': '.state in ("PENDING", "LOST")'},
+    # A full group no longer drops messages by default.
+    "python/tests/test_callers.py": {'"jobs", backlog_max=65536': '"jobs", backlog_max=65536, when_full="drop_oldest"'},
+    "python/tests/test_queues.py": {'"lossy", "k",': '"lossy", "k", when_full="drop_oldest",'},
 }
 RUST_MANIFEST = f"""
 [package]
@@ -90,16 +93,17 @@ class Release:
             shutil.copytree(ROOT / package, self.root / package, ignore=shutil.ignore_patterns("*_test.go"))
         for test in (source / "clients/go").glob("*_test.go"):
             shutil.copy(test, self.root / "clients/go")
-        for file, texts in EXCLUDED.items():
-            lines = (self.root / file).read_text().splitlines(keepends=True)
-            assert all(text in "".join(lines) for text in texts), f"an exclusion for {file} is out of date"
-            (self.root / file).write_text("".join(line for line in lines if not any(text in line for text in texts)))
+        for file, replacements in REPLACED.items():
+            for old, new in replacements.items():
+                text = (self.root / file).read_text()
+                assert old in text, f"a replacement in {file} is out of date"
+                (self.root / file).write_text(text.replace(old, new))
         (self.root / "target").mkdir()
         (ROOT / "target/go").mkdir(exist_ok=True)
         (self.root / "target/go").symlink_to(ROOT / "target/go")  # Go's standard library is compiled there
 
     def check(self, name: str, *arguments: str | Path) -> str:
-        command = [self.root / "scripts/check" / name, "--binary", self.binary, *arguments]
+        command = [self.root / "scripts/check", name, "--binary", self.binary, *arguments]
         process = self.owner.spawn(command, cwd=self.root, stderr=None)
         try:
             assert process.wait() == 0, f"the release's check ends with exit code {process.returncode}"
@@ -113,7 +117,7 @@ class Release:
     def rust_programs(self) -> Path:
         """Builds the examples and the worker. Returns the folder with the programs."""
         project = self.owner.folder / "rust"
-        shutil.copytree(self.root / "client/examples", project / "src/bin")
+        shutil.copytree(self.root / "clients/rust/examples", project / "src/bin")
         shutil.copy(self.root / "cluster-tests/examples/driver.rs", project / "src/bin")
         shutil.copy(ROOT / "Cargo.lock", project)
         (project / "Cargo.toml").write_text(RUST_MANIFEST)
