@@ -136,7 +136,7 @@ pub enum Format {
 /// How a member of a consumer group acknowledges its messages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Ack {
-    /// Acknowledge a message once it is written to stdout.
+    /// Acknowledge a message once it is written to stdout, and has left the pipe if stdout is one.
     Auto,
     /// Read decisions from stdin, one per line: `ack ID`, `nack ID [DELAY] [-- ERROR]`, `postpone ID DELAY`,
     /// `dead-letter ID [-- ERROR]`, `extend ID`. ID is

@@ -11,6 +11,7 @@ pub mod exit;
 pub mod group_flags;
 pub mod moment;
 pub mod open_files;
+pub mod outflow;
 pub mod platform;
 pub mod printable;
 pub mod process_tree;

@@ -1,7 +1,7 @@
 //! Writes to stdout on a separate thread. When the reader of a pipe stops reading, a write blocks. The command must
 //! still react to signals and new messages then.
 
-use std::io::{self, Write as _};
+use std::io::{self, Write};
 
 use rustix::event::{PollFd, PollFlags, poll};
 use tokio::sync::{mpsc, oneshot};
@@ -24,12 +24,19 @@ impl<B: AsRef<[u8]> + Send + 'static> Writer<B> {
     /// # Errors
     /// When stdout is closed, or the thread cannot be started.
     pub fn start() -> io::Result<Self> {
-        let mut stdout = Stdout::open()?;
+        Self::start_with(Stdout::open()?)
+    }
+
+    /// Like [`Writer::start`], for a wrapper of stdout.
+    ///
+    /// # Errors
+    /// When the thread cannot be started.
+    pub fn start_with(mut stdout: impl Write + Send + 'static) -> io::Result<Self> {
         let (to_write, mut buffers) = mpsc::channel::<B>(1);
         let (tell, written) = mpsc::channel(1);
         let write = move || {
             while let Some(buffer) = buffers.blocking_recv() {
-                let outcome = stdout.write_all(buffer.as_ref()).map(|()| buffer);
+                let outcome = stdout.write_all(buffer.as_ref()).and_then(|()| stdout.flush()).map(|()| buffer);
                 if tell.blocking_send(outcome).is_err() {
                     return;
                 }

@@ -1,12 +1,13 @@
 //! `broky sub --group G`: writes this member's share of a consumer group's messages to stdout.
 //!
-//! The member acknowledges a message once the whole message is written. With `--ack manual`, the program that reads
+//! The member acknowledges a message once the whole message has left stdout. With `--ack manual`, the program that reads
 //! stdout acknowledges the messages ([`Settlements`]). When the command ends or stdout fails, the group delivers the
 //! unacknowledged messages to another member.
 //!
 //! The cause of the end decides whether those messages are blamed. After a signal they are not, because a deployment
 //! says nothing about a message. When the program is gone, one of them may have crashed it. The member then nacks them
-//! all in its last request, and the group finds the cause by delivering them one at a time.
+//! all in its last request, and the group finds the cause by delivering them one at a time. Messages that
+//! are still in the pipe have crashed nothing.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -63,9 +64,7 @@ pub(super) async fn consume(args: &SubArgs, group: &str) -> anyhow::Result<()> {
     let mut session = Session {
         args,
         member,
-        output: Output::start().or_exit(IO_ERROR)?,
-        gathered: Vec::new(),
-        writing: Vec::new(),
+        output: Output::start(args.ack == Ack::Auto).or_exit(IO_ERROR)?,
         is_signalled: false,
         settlements: if args.ack == Ack::Manual { Settlements::read()? } else { Settlements::default() },
         left: args.count,
@@ -76,7 +75,7 @@ pub(super) async fn consume(args: &SubArgs, group: &str) -> anyhow::Result<()> {
     };
     let outcome = session.run(&client, group).await;
     // The open messages stay in `session` until the member has left, because dropping one would nack it.
-    if session.is_signalled {
+    if session.is_signalled || args.ack == Ack::Auto && !session.output.has_begun_message() {
         session.member.release().await
     } else {
         session.member.leave().await
@@ -118,12 +117,8 @@ fn prepare(args: &SubArgs, member: GroupBuilder) -> GroupBuilder {
 struct Session<'a> {
     args: &'a SubArgs,
     member: GroupMember,
-    output: Output<()>,
-    /// The messages in the output's buffer. The member acknowledges them once they are written to stdout. Empty with
-    /// `--ack manual`.
-    gathered: Vec<GroupMessage>,
-    /// The messages that the output is writing.
-    writing: Vec<GroupMessage>,
+    /// Its receipts are the messages that the member acknowledges once they have left stdout. None with `--ack manual`.
+    output: Output<GroupMessage>,
     settlements: Settlements,
     /// Whether a signal ends the command.
     is_signalled: bool,
@@ -207,10 +202,7 @@ impl Session<'_> {
                 }
                 // After the last message, only a failed write or a missing decision counts.
                 () = &mut reader_gone, if !self.is_over || self.settlements.has_open() => break PIPE_CLOSED,
-                written = self.output.written(), if self.output.is_writing() => {
-                    written.or_exit(IO_ERROR)?;
-                    self.writing.drain(..).for_each(GroupMessage::ack);
-                }
+                progress = self.output.progress(), if self.output.is_busy() => progress.or_exit(IO_ERROR)?,
                 is_open = self.settlements.next() => {
                     if !is_open? {
                         break 0;
@@ -228,7 +220,7 @@ impl Session<'_> {
                     self.handle_joined(joined);
                 }
                 event = self.member.next(), if may_read => self.take_all(event),
-                _ = look.tick() => {}
+                _ = look.tick() => self.extend(),
             }
             notices.look(&self.member);
             self.send();
@@ -246,10 +238,9 @@ impl Session<'_> {
         } else {
             // The last write may have succeeded just before the pipe closed.
             let time = if delivered.is_ok() { DRAIN_WAIT } else { Duration::ZERO };
-            if self.output.last_write(time).await.is_some() {
-                self.writing.drain(..).for_each(GroupMessage::ack);
-            }
+            self.output.end_write(time).await;
         }
+        self.output.take_receipts().for_each(GroupMessage::ack);
         if let Some(time) = self.args.drain.filter(|_| self.is_signalled) {
             drop(self.member.drain());
             tokio::select! {
@@ -258,7 +249,7 @@ impl Session<'_> {
                 _ = signals.next() => {}
             }
         }
-        let has_open = self.settlements.has_open() || !self.writing.is_empty() || !self.gathered.is_empty();
+        let has_open = self.settlements.has_open() || self.output.first_receipt().is_some();
         if has_open && !self.is_signalled {
             self.is_signalled = tokio::time::timeout(SIGNAL_WAIT, signals.next()).await.is_ok();
         }
@@ -270,16 +261,26 @@ impl Session<'_> {
     }
 
     async fn drain(&mut self) -> anyhow::Result<()> {
+        self.send();
         while !self.output.is_drained() {
+            self.output.progress().await.or_exit(IO_ERROR)?;
             self.send();
-            self.output.written().await.or_exit(IO_ERROR)?;
-            self.writing.drain(..).for_each(GroupMessage::ack);
         }
         Ok(())
     }
 
+    /// Passes new messages to stdout, and acknowledges those that have left it.
     fn send(&mut self) {
-        self.output.send(|| self.writing.append(&mut self.gathered));
+        self.output.send();
+        self.output.take_receipts().for_each(GroupMessage::ack);
+    }
+
+    /// Keeps the messages in the pipe from timing out while the reader works on an earlier one. The member cannot take them
+    /// back, so that reader would get them twice. With a full pipe, the reader counts as hung, and the deadline applies.
+    fn extend(&self) {
+        if let Some(first) = self.output.first_receipt().filter(|_| !self.output.is_writing()) {
+            first.extend();
+        }
     }
 
     /// Handles the result of an attempt to join the consumer group again.
@@ -324,7 +325,8 @@ impl Session<'_> {
         // Writing to a vector cannot fail.
         let _ = write_message(self.output.buffer(), &self.args.format, &message.view(), Some(message.attempt()));
         match self.args.ack {
-            Ack::Auto => self.gathered.push(message),
+            // The member's credit bounds the receipts.
+            Ack::Auto => self.output.add_receipt(message, usize::MAX),
             Ack::Manual => self.settlements.add(message),
         }
         if let Some(left) = &mut self.left {

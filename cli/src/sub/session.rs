@@ -4,6 +4,7 @@
 //! and stores the resume position each second. These steps do not wait for each other. So a signal ends the session
 //! even while a write to stdout blocks.
 
+use std::io;
 use std::process::Stdio;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -31,6 +32,8 @@ const KEEP_EVERY: Duration = Duration::from_secs(1);
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// How long stdout may take to accept the remaining messages after a signal.
 pub(super) const DRAIN_WAIT: Duration = Duration::from_secs(1);
+/// At most this many positions wait for the reader of a pipe. Each can take several kilobytes.
+const POSITIONS_MAX: usize = 64;
 
 /// The next message, gap or error of a subscription.
 type Next = Result<Event, SubscribeError>;
@@ -41,7 +44,7 @@ pub(super) struct Session<'a> {
     subscription: Subscription,
     output: Output<Option<ResumeToken>>,
     file: Option<PositionFile>,
-    /// The position after the messages that were written to stdout.
+    /// The position after the messages that have left stdout.
     written: Option<ResumeToken>,
     /// Number of messages until `--count` is reached. `None` without `--count`.
     left: Option<u64>,
@@ -66,7 +69,7 @@ impl<'a> Session<'a> {
         file: Option<PositionFile>,
         is_resumed: bool,
     ) -> anyhow::Result<Self> {
-        let output = Output::start().or_exit(IO_ERROR)?;
+        let output = Output::start(file.is_some()).or_exit(IO_ERROR)?;
         let (left, is_over) = (args.count, args.count == Some(0));
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut session = Self {
@@ -131,8 +134,11 @@ impl<'a> Session<'a> {
                 // When the end is known, only a failed write counts. The reader may have left after the last message.
                 () = &mut reader_gone, if !self.is_over && !args.until_end => break PIPE_CLOSED,
                 _ = keep.tick(), if self.file.is_some() => self.keep()?,
-                position = self.output.written(), if self.output.is_writing() => {
-                    self.written = position.or_exit(IO_ERROR)?;
+                progress = self.output.progress(), if self.output.is_busy() => {
+                    if let Err(error) = progress {
+                        self.keep()?;
+                        return Err(error).or_exit(IO_ERROR);
+                    }
                 }
                 ended = then.ended(), if then.is_running() => {
                     if let Err(error) = ended {
@@ -148,39 +154,50 @@ impl<'a> Session<'a> {
             notices.look(&self.subscription);
             self.send();
         };
-        if code != PIPE_CLOSED && !self.output.is_drained() {
-            // If stdout is too slow, give up. The position file covers only written messages, so a run that resumes
-            // from it gets the rest.
-            tokio::time::timeout(DRAIN_WAIT, self.drain()).await.unwrap_or(Ok(()))?;
-        }
-        // The last write may have succeeded just before the pipe closed.
-        if code == PIPE_CLOSED
-            && let Some(position) = self.output.last_write(DRAIN_WAIT).await
-        {
-            self.written = position;
+        let mut drained = Ok(());
+        if code == PIPE_CLOSED {
+            self.output.end_write(DRAIN_WAIT).await;
+        } else {
+            // If stdout is too slow, give up. A run that resumes from the position file gets the rest.
+            drained = tokio::time::timeout(DRAIN_WAIT, self.drain()).await.unwrap_or(Ok(()));
         }
         self.keep()?;
+        // Only a signal leaves messages to drain, and it may have ended the reader of stdout too.
+        drained
+            .or_else(|error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
+            .or_exit(IO_ERROR)?;
         self.failure.take().map_or(Ok(code), Err)
     }
 
-    async fn drain(&mut self) -> anyhow::Result<()> {
+    async fn drain(&mut self) -> io::Result<()> {
+        self.send();
         while !self.output.is_drained() {
+            self.output.progress().await?;
             self.send();
-            self.written = self.output.written().await.or_exit(IO_ERROR)?;
         }
         Ok(())
     }
 
+    /// Passes new messages to stdout, and notes the position of those that have left it.
     fn send(&mut self) {
-        let is_kept = self.file.is_some();
-        self.output.send(|| if is_kept { self.subscription.resume_token() } else { None });
+        if self.output.send() && self.file.is_some() {
+            self.output.add_receipt(self.subscription.resume_token(), POSITIONS_MAX);
+        }
+        self.note_position();
     }
 
-    /// Updates the `--position` file, so that the next run resumes at the first message not yet written to stdout.
+    fn note_position(&mut self) {
+        if let Some(position) = self.output.take_receipts().last() {
+            self.written = position;
+        }
+    }
+
+    /// Updates the `--position` file, so that the next run skips no message that has not left stdout.
     fn keep(&mut self) -> anyhow::Result<()> {
+        self.note_position();
         let Some(file) = &mut self.file else { return Ok(()) };
         if self.output.is_drained() {
-            // All received messages are written, so the subscription's current position skips none of them. It can be
+            // All received messages have left stdout, so the subscription's current position skips none of them. It can be
             // newer than `written`, because it also advances while no message matches.
             self.written = self.subscription.resume_token();
         }

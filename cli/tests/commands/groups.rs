@@ -94,8 +94,9 @@ fn member_that_ends_leaves_no_written_message_to_others() {
 #[test]
 fn running_groups_are_listed_with_their_members() {
     let node = ServedNode::start();
-    let member = join(&node, &["--name", "first"]);
+    let mut member = join(&node, &["--name", "first"]);
     node.push_lines("k", b"one\ntwo\n");
+    assert_eq!(member.read(8), b"one\ntwo\n");
     let list = |flags: &[&str]| {
         let ended = crate::process::run(&[&["groups", "--admin", &node.admin], flags].concat()).with_code(0);
         ended.text()
