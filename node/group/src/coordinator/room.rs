@@ -240,11 +240,14 @@ impl Share {
             };
             let has_changed =
                 (before != self.updates || has_new_cure) && all.set_rejects(&site.name, rejects.then(limited));
-            let mut free_bytes = if is_reading { group.free_bytes() } else { 0 };
+            let mut free_bytes = group.free_bytes();
             if let Some(limit) = self.limit_in_share {
                 let is_rival = now < self.rival_until || options.patterns() != [site.name.as_str()];
                 let in_share = limit.saturating_sub(group.backlog_bytes());
                 free_bytes = free_bytes.min(all.divide_share(&site.name, is_rival, in_share));
+            }
+            if !is_reading {
+                all.keep_debt(now, &site.name);
             }
             let has_moved = all.update(now, &site.name, group.backlog_bytes(), free_bytes, arrived_bytes);
             before.is_none() || has_moved || has_changed

@@ -208,6 +208,14 @@ impl Demands {
         free_bytes.div_ceil(rivals.map_or(1, |rivals| rivals + usize::from(!is_counted)).max(1))
     }
 
+    /// Keeps the debt of a group from fading while its subscription is not open. The debt then bounds its pushes, so that a
+    /// seek, an update or a failover need not reject any.
+    pub(crate) fn keep_debt(&mut self, now: Timestamp, name: &GroupName) {
+        if let Some(demand) = self.open.get_mut(name) {
+            demand.debt.handle_turn(now, 0, false);
+        }
+    }
+
     /// Reports a backlog's size and free bytes, and the bytes that have arrived since the last call. Returns whether a round
     /// is due.
     pub(crate) fn update(
