@@ -270,7 +270,7 @@ async fn full_backlogs_fit_into_equal_settings() {
     let client = source.client().await;
     let mut counts = Vec::new();
     for (name, when_full) in [("dropping", WhenFull::DropOldest), ("rejecting", WhenFull::Reject)] {
-        client.create_group(name, [name]).backlog_max(1 << 20).await.unwrap();
+        client.create_group(name, [name]).backlog_max(1 << 20).when_full(WhenFull::DropOldest).await.unwrap();
         let last = Message::new(name, "last");
         push(&client, std::iter::repeat_n(Message::new(name, "hello"), 6_000).chain([last])).await;
         let has_last = async || jobs(&client, name).await.last().is_some_and(|job| job.message.payload() == b"last");
@@ -283,6 +283,8 @@ async fn full_backlogs_fit_into_equal_settings() {
         assert!(count < 6_000, "the backlog is not full");
         until_jobs(&target.client().await, name, count).await;
     }
+    let restored = target.client().await.update_group("dropping").await.unwrap();
+    assert_eq!(restored.definition.options["when_full"], "drop_oldest");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

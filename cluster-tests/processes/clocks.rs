@@ -117,12 +117,12 @@ fn jump_of_the_wall_clock_changes_no_time_to_live() {
 #[ignore = "needs Debian's package faketime"]
 fn jump_of_the_wall_clock_deletes_no_group() {
     let clock = WallClock::new("idle", "+0");
-    let node = ServedNode::start_as(&mut clock.serve(&lone_node(&["--group-idle", "60s"])));
-    node.groups(&["create", "g", "job"]).with_code(0);
+    let node = ServedNode::start_as(&mut clock.serve(&lone_node(&[])));
+    node.groups(&["create", "g", "job", "--idle", "60s"]).with_code(0);
     node.push_lines("job", "x\n".repeat(100).as_bytes());
     node.until_group("backlog_messages", 100);
     clock.set("+365d");
-    // The node looks for idle groups at least every 7.5 s.
+    // Each turn of the group asks for its time without members.
     until("the clock has been a year ahead for 9 s", || {
         let age = report(&node.admin, "/groups")?["groups"][0]["oldest_seconds"].as_f64();
         (age.expect("the group exists") > 365.0 * 86_400.0 + 9.0).then_some(())
@@ -135,7 +135,7 @@ fn jump_of_the_wall_clock_deletes_no_group() {
 fn group_reads_new_jobs_after_a_seek_and_a_jump_back() {
     let clock = WallClock::new("seek", "+0");
     let node = ServedNode::start_as(&mut clock.serve(&lone_node(&[])));
-    node.groups(&["create", "g", "job", "--backlog-max", "64KiB"]).with_code(0);
+    node.groups(&["create", "g", "job", "--backlog-max", "64KiB", "--when-full", "drop-oldest"]).with_code(0);
     node.groups(&["seek", "g", "--to", "10m"]).with_code(0);
     node.push_lines("job", b"before\n");
     node.until_group("backlog_messages", 1);

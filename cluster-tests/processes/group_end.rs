@@ -1,4 +1,4 @@
-//! Tests of the end of a consumer group: `broky groups delete` and `--group-idle`.
+//! Tests of the end of a consumer group: `broky groups delete` and `--idle`.
 
 use crate::admin::json;
 use crate::cluster::Cluster;
@@ -60,10 +60,12 @@ fn group_that_was_just_used_stays_deleted() {
 }
 
 #[test]
-fn group_ends_after_its_time_without_members() {
-    let node = ServedNode::start_with(&["--group-idle", "1s"]);
+fn temporary_group_ends_after_its_time_without_members() {
+    let node = ServedNode::start();
+    let create = |group| run(&["groups", "create", group, "k*", "--idle", "2s", "--admin", &node.admin]).with_code(0);
+    create("used");
     let member = join(&node.address, "used", &[]);
-    leave(join(&node.address, "unused", &["--affinity"]), "unused", &node.admin);
+    create("unused");
     until("the unused group has ended", || {
         let groups = json(&["groups"], &node.admin)["groups"].as_array()?.clone();
         (groups.len() == 1 && groups[0]["name"] == "used").then_some(())

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use broky_client::{Client, GroupEvent, GroupMember, GroupMessage, GroupMode, Message};
 use broky_cluster_tests::outcomes::{next, push};
-use broky_cluster_tests::wait::in_time;
 use rustix::process::Signal;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -220,19 +219,6 @@ async fn deposed_coordinator_pushes_no_dead_letter() {
     let _members = ack_during_a_pause(&cluster.nodes[paused], successor_has_counted).await;
     cluster.until_replicated();
     assert_no_dead_letter(&cluster.nodes[paused]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn next_member_learns_that_an_idle_group_has_ended_with_jobs() {
-    let node = ServedNode::start_with(&["--group-idle", "2s"]);
-    let client = node.client().await;
-    let member = client.group("g", ["job"]).await.unwrap();
-    push(&client, jobs(0..100)).await;
-    node.until_group("backlog_messages", 100);
-    member.leave().await;
-    node.process.until_said("has ended with its backlog");
-    let mut member = client.group("g", ["job"]).await.unwrap();
-    assert!(matches!(in_time("a notice", member.next()).await, Some(Ok(GroupEvent::Gap(_)))));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -101,8 +101,7 @@ pub struct NodeConfig {
     /// only when this node founds the cluster. Default: half of the workers, at most 4, and only as many as the memory
     /// allows. With more shards, a node can use more cores for that work, but each message costs more.
     pub shards: Option<NonZeroU16>,
-    /// The node deletes a consumer group after this time without members. Default: 7 days. With a shorter time, a group
-    /// can lose its position while its consumers are stopped.
+    /// The status warns of a consumer group after this time without members. Default: 7 days.
     pub group_idle: Duration,
     /// At this size of its queue, an MQTT session loses its oldest messages. Default: 16 MiB. With a higher limit, a few
     /// sessions can fill the memory of all.

@@ -31,7 +31,7 @@ pub(crate) enum Cause {
     Overload,
     QueueFull,
     QueueDrops,
-    QueueEnded,
+    QueueAbandoned,
     QueueLost,
     SlowReaders,
     MqttQueue,
@@ -107,9 +107,9 @@ impl Cause {
         Sign { cause: id.to_owned(), effect, fault: fault.to_owned(), cure, name: name.to_owned() }
     }
 
-    /// A full queue reports itself each second, so its end shows sooner. A lost queue shows as long as a recovery.
+    /// A full or abandoned queue reports itself each second, so its end shows sooner. A lost queue shows as long as a recovery.
     fn shown_for(self) -> Duration {
-        if self == Self::QueueFull {
+        if matches!(self, Self::QueueFull | Self::QueueAbandoned) {
             Duration::from_secs(10)
         } else if self == Self::QueueLost {
             Duration::from_hours(24)
@@ -133,7 +133,7 @@ impl Cause {
             Self::Overload => ("overload", Rejects, "pushes are rejected, because too many are in transit"),
             Self::QueueFull => ("queue_full", Rejects, "a full queue rejects jobs"),
             Self::QueueDrops => ("queue_drops", Drops, "a queue drops jobs for lack of room"),
-            Self::QueueEnded => ("queue_ended", Drops, "a group without members has ended with its backlog"),
+            Self::QueueAbandoned => ("queue_abandoned", Rejects, "a group has no members, and can fill up"),
             Self::QueueLost => (QUEUE_LOST, Drops, "queues had no copy left, and have lost any jobs that they held"),
             Self::SlowReaders => ("slow_readers", Drops, "slow readers miss messages that the history has evicted"),
             Self::MqttQueue => ("mqtt_queue", Drops, "full MQTT queues drop messages"),
@@ -157,7 +157,7 @@ impl Cause {
             Self::UserConnections => "close connections, or raise the user's limit in the access file",
             Self::Overload => "look for a slow node or link, push fewer bytes at once, or raise --memory",
             Self::QueueFull | Self::QueueDrops => "add members or raise backlog_max; `broky groups` shows the backlogs",
-            Self::QueueEnded => "keep a member running, or raise --group-idle",
+            Self::QueueAbandoned => "start a member, or delete the group",
             Self::QueueLost => "if these queues held jobs that you have not restored, send them again",
             Self::SlowReaders => "speed up the readers in `broky subscribers` and `broky groups`, or raise --memory",
             Self::MqttQueue => "speed up or delete the sessions in `broky mqtt`, or raise --mqtt-queue-max",

@@ -19,7 +19,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value }} jobs wait for group {{ $labels.group }}, and no member runs"
-          action: "Start a member. If the group is not needed any more, run `broky groups delete {{ $labels.group }}`."
+          action: "Start a member, because a full group can stop its producers. If the group is not needed any more, run `broky groups delete {{ $labels.group }}`."
 
       # Raise the limit if jobs wait longer on purpose, for example after a nack with a long delay.
       - alert: BrokyGroupJobTooOld
@@ -44,7 +44,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "the backlog of group {{ $labels.group }} is full, so producers have to wait"
-          action: "Add members, or raise the group's backlog_max or --memory."
+          action: "Add members, or raise the group's backlog_max or --memory. Delete an unused group with `broky groups delete`."
 
       # The last part finds losses before the first scrape at a new coordinator, which `increase` does not see.
       - alert: BrokyGroupLosesMessages

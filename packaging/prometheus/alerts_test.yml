@@ -191,7 +191,7 @@ tests:
           - exp_labels: {severity: "ticket", job: "broky", group: "mail"}
             exp_annotations:
               summary: "50 jobs wait for group mail, and no member runs"
-              action: "Start a member. If the group is not needed any more, run `broky groups delete mail`."
+              action: "Start a member, because a full group can stop its producers. If the group is not needed any more, run `broky groups delete mail`."
   - interval: 1m
     input_series:
       - {series: 'broky_group_oldest_seconds{job="broky", group="mail", instance="a:7402"}', values: '0+60x30'}
@@ -228,7 +228,7 @@ tests:
           - exp_labels: {severity: "page", job: "broky", group: "mail"}
             exp_annotations:
               summary: "the backlog of group mail is full, so producers have to wait"
-              action: "Add members, or raise the group's backlog_max or --memory."
+              action: "Add members, or raise the group's backlog_max or --memory. Delete an unused group with `broky groups delete`."
   - interval: 1m
     input_series:
       - {series: 'broky_group_lost_messages_total{job="broky", group="mail", instance="a:7402"}', values: '0x9 5x10'}
@@ -377,7 +377,7 @@ tests:
           - exp_labels: {severity: "ticket", job: "broky-test", group: "mail"}
             exp_annotations:
               summary: "50 jobs wait for group mail, and no member runs"
-              action: "Start a member. If the group is not needed any more, run `broky groups delete mail`."
+              action: "Start a member, because a full group can stop its producers. If the group is not needed any more, run `broky groups delete mail`."
       - eval_time: 6m
         alertname: BrokyNodeDead
         exp_alerts:

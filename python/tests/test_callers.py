@@ -13,7 +13,7 @@ from conftest import SECONDS, until
 @pytest.fixture
 def overrun(client):
     """The name of a group that has lost a job, and has another one."""
-    client.create_group("work", "jobs", backlog_max=65536)
+    client.create_group("work", "jobs", backlog_max=65536, when_full="drop_oldest")
     client.push_batch(broky.Outgoing("jobs", payload) for payload in (b"x" * 100_000, "next"))
     until(lambda: list(client.jobs("work")))
     return "work"

@@ -206,7 +206,7 @@ def test_taken_job_is_settled_before_its_client_closes(client):
 
 
 def test_take_reports_a_loss_once(client):
-    client.create_group("lossy", "k", backlog_max=64 << 10)
+    client.create_group("lossy", "k", backlog_max=64 << 10, when_full="drop_oldest")
     client.push("k", b"x" * (100 << 10))
     with pytest.raises(broky.GapError):
         client.take("lossy", SECONDS)

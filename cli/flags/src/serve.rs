@@ -82,7 +82,7 @@ pub struct ServeArgs {
     /// Rebuild a dead node's copies elsewhere after this many seconds. The node then leaves, unless its vote is needed.
     #[arg(long, env = "BROKY_DEAD_AFTER", value_name = "SECONDS", default_value_t = 300, value_parser = number::<u64>())]
     pub dead_after: u64,
-    /// End a consumer group after this time without members: `12h`, `7d`. Its position is then lost.
+    /// Warn of a consumer group after this time without members: `12h`, `7d`. The group stays.
     #[arg(long, env = "BROKY_GROUP_IDLE", value_name = "TIME", default_value = "7d", value_parser = TIME)]
     pub group_idle: Duration,
     /// At this size of its queue, an MQTT session loses its oldest messages.

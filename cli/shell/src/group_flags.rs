@@ -55,7 +55,7 @@ pub struct BacklogFlags {
     /// quarter of the nodes' --memory.
     #[arg(long, value_name = "SIZE", requires = "group", value_parser = parse_bytes)]
     pub backlog_max: Option<usize>,
-    /// What happens at --backlog-max. Default of a new group: drop-oldest.
+    /// What happens at --backlog-max. Default of a new group: reject. A temporary group that is no queue has drop-oldest.
     #[arg(long, value_enum, requires = "group")]
     pub when_full: Option<Full>,
 }

@@ -7,7 +7,7 @@ use crate::process::{Process, SHORT_TIMEOUT, SHORT_TIMEOUT_FLAG, Signal, until};
 /// Starts a node with the group `slow`, which reads this pattern and has room for fewer than 64 jobs.
 pub(crate) fn node_with_small_backlog(pattern: &str) -> ServedNode {
     let node = ServedNode::start();
-    node.groups(&["create", "slow", pattern, "--backlog-max", "64KiB", "--when-full", "reject"]).with_code(0);
+    node.groups(&["create", "slow", pattern, "--backlog-max", "64KiB"]).with_code(0);
     node
 }
 

@@ -73,7 +73,7 @@ fn member_accepts_the_options_and_patterns_that_it_does_not_state() {
     assert_eq!(take(&["job"]).with_code(0).text(), "two\n");
     let last = take(&[]).with_code(0);
     assert!(last.stdout == b"three\n" && last.stderr.contains("subscribed to 'job'"), "{last:?}");
-    assert!(take(&["--when-full", "reject"]).with_code(1).stderr.contains("when_full"));
+    assert!(take(&["--when-full", "drop-oldest"]).with_code(1).stderr.contains("when_full"));
 }
 
 #[test]

@@ -40,7 +40,8 @@ def queues(binary: str) -> str:
         cluster.create_group("feed", "feed", backlog_max="65536", when_full="drop_oldest")
         cluster.push((b"x" * 1000 + b"\n") * 200, "feed")
         expect(cluster, "queue_drops", "drops jobs for lack of room (feed)")
-        cluster.wait_for("the rejection leaves the status", lambda: causes(cluster) == ["queue_drops"])
+        cluster.wait_for("the rejection leaves the status", lambda: sorted(causes(cluster)) == ["queue_abandoned", "queue_drops"])
+        expect(cluster, "queue_abandoned", "broky groups delete mail")
     return "queues that reject and drop are named, and a past rejection leaves the status"
 
 

@@ -215,7 +215,7 @@ def check_groups(cluster: Cluster) -> str:
     with cluster:
         prometheus = Prometheus(cluster)
         job = b"x" * 1000 + b"\n"
-        cluster.create_group("dropping", "dropped", backlog_max="65536")
+        cluster.create_group("dropping", "dropped", backlog_max="65536", when_full="drop_oldest")
         cluster.create_group("rejecting", "rejected", backlog_max="65536", when_full="reject")
         check_names(cluster)
         check_dashboard(prometheus)

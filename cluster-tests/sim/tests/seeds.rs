@@ -57,11 +57,6 @@ fn reader_sees_one_map_version_although_its_shards_have_several() {
 }
 
 #[test]
-fn notice_of_an_ended_group_survives_a_jump_of_the_wall_clock() {
-    assert_eq!(sim::run(&Options::plain(7_000_596), How::default()).failure, None);
-}
-
-#[test]
 fn member_that_comes_and_goes_during_an_idle_end_keeps_the_group() {
     assert_eq!(sim::run(&Options::of(59_003_652), How::default()).failure, None);
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use broky_client::{Client, GroupError, GroupEvent, GroupMember, GroupMessage, GroupStart};
+use broky_client::{Client, GroupError, GroupEvent, GroupMember, GroupMessage, GroupStart, WhenFull};
 use broky_proto::id::{Lineage, Token, VBucketCount};
 use broky_proto::system::group_partition;
 use broky_ring::lineage::STRETCH_BITS;
@@ -274,9 +274,14 @@ impl Seat {
 
     async fn join(&self) -> Result<(Client, GroupMember), GroupError> {
         let client = connect(self.addresses.clone()).await.map_err(GroupError::Connect)?;
-        let group =
-            client.group(GROUP, [self.pattern]).start(GroupStart::Earliest).ack_deadline(ACK_DEADLINE).credit(CREDIT);
-        let member = group.await?;
+        let group = || {
+            client.group(GROUP, [self.pattern]).start(GroupStart::Earliest).ack_deadline(ACK_DEADLINE).credit(CREDIT)
+        };
+        // The group must not slow the producers of a scenario, unless that scenario has changed the policy.
+        let member = match group().when_full(WhenFull::DropOldest).await {
+            Err(GroupError::Mismatch(_)) => group().await?,
+            joined => joined?,
+        };
         Ok((client, member))
     }
 

@@ -266,14 +266,17 @@ async fn patterns_of_a_group_need_a_permission_even_when_the_request_omits_them(
     let mut request = async |token, request| {
         let mut call = begin(&mut connection, "Consume", Some(token)).await;
         call.send_message(&v1::ConsumeRequest { request: Some(request) });
-        call.next::<v1::ConsumeResponse>().await.map(|_| call).map_err(|end| end.code)
+        call.next::<v1::ConsumeResponse>().await.map(|_| call)
     };
     let all = vec!["*".to_owned(), "!system*".to_owned()];
     let rights = Some(v1::Rights { subscribe: all.clone(), push: all });
     let join = v1::Join { group: "billing".into(), member_id: 1, credit: 1, rights, ..v1::Join::default() };
     request("entitled", Change(change(Create, "billing", &["orders"], &[]))).await.unwrap();
-    let rejecting = Change(change(Create, "audit", &["orders"], &[("when_full", "reject")]));
-    assert_eq!(request("reader", rejecting).await.err(), Some(ErrorCode::Denied), "a reader cannot stop producers");
+    let audit = |options| Change(change(Create, "audit", &["orders"], options));
+    let refused = request("reader", audit(&[])).await.expect_err("a reader cannot stop producers");
+    refused.assert_refused(ErrorCode::Denied, "let a user with that permission create");
+    refused.assert_refused(ErrorCode::Denied, "`drop_oldest`");
+    request("reader", audit(&[("when_full", "drop_oldest")])).await.unwrap();
     let mut member = request("entitled", Join(join.clone())).await.unwrap();
     request("ops", Change(change(Update, "billing", &["refunds"], &[]))).await.unwrap();
     let end = loop {
@@ -288,6 +291,6 @@ async fn patterns_of_a_group_need_a_permission_even_when_the_request_omits_them(
         Change(change(Update, "billing", &["orders"], &[])),
         Change(change(SeekLive, "billing", &[], &[])),
     ] {
-        assert_eq!(request("entitled", denied).await.err(), Some(ErrorCode::Denied));
+        assert_eq!(request("entitled", denied).await.err().map(|end| end.code), Some(ErrorCode::Denied));
     }
 }

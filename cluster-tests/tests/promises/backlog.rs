@@ -18,6 +18,7 @@ use serde_json::Value;
 with_one_and_three_workers!(
     full_backlog_drops_its_oldest_messages_with_an_exact_gap,
     abandoned_group_rejects_only_its_own_keys,
+    abandoned_group_of_all_keys_warns_and_then_names_the_command_that_frees_producers,
     groups_together_stay_within_their_share,
     update_keeps_the_backlog,
     seek_moves_the_position_in_both_directions,
@@ -26,6 +27,7 @@ with_one_and_three_workers!(
 );
 
 const SMALL: (&str, &str) = ("backlog_max", "100000");
+const DROPS: (&str, &str) = ("when_full", "drop_oldest");
 
 pub(crate) fn change(action: GroupAction, group: &str, patterns: &[&str], options: &[(&str, &str)]) -> GroupChange {
     GroupChange {
@@ -95,7 +97,7 @@ fn has_problem(report: &Value, words: &str) -> bool {
 async fn full_backlog_drops_its_oldest_messages_with_an_exact_gap(workers: u16) {
     let node = TestNode::start(workers);
     let client = node.client().await;
-    create(&node, "jobs", &[SMALL]).await;
+    create(&node, "jobs", &[SMALL, DROPS]).await;
     push(&client, "jobs", 0..1_000, 800).await;
     let count = |report: &Value, name: &str| report[name].as_u64().unwrap_or_default();
     let has_all = |report: &Value| count(report, "lost_messages") + count(report, "lag_messages") == 1_000;
@@ -114,9 +116,9 @@ async fn full_backlog_drops_its_oldest_messages_with_an_exact_gap(workers: u16) 
 
 async fn abandoned_group_rejects_only_its_own_keys(workers: u16) {
     let node = TestNode::start(workers);
-    create(&node, "jobs", &[SMALL, ("when_full", "reject")]).await;
+    create(&node, "jobs", &[SMALL]).await;
     // A group loses a large message that arrives before its gate. So a second, later group takes these messages.
-    create(&node, "large", &[SMALL, ("when_full", "reject")]).await;
+    create(&node, "large", &[SMALL]).await;
     let too_large = |outcome: &v1::Outcome| outcome.code() == ErrorCode::MessageTooLarge;
     let outcome = until("the gate", async || push_once(&node, "large", 200_000).await, too_large).await;
     assert!(outcome.reason.contains("backlog_max") && !outcome.retry, "{outcome:?}");
@@ -127,9 +129,27 @@ async fn abandoned_group_rejects_only_its_own_keys(workers: u16) {
     let (outcome, report) = until("the backlog is full", fill, is_full).await;
     assert!(outcome.retry && outcome.reason.contains("jobs") && report["lost_messages"] == 0, "{outcome:?} {report}");
     assert_eq!(push_once(&node, "other", 10_000).await.kind(), v1::OutcomeKind::Committed);
-    send(node.address(), change(GroupAction::Update, "jobs", &[], &[("when_full", "drop_oldest")])).await.unwrap();
+    send(node.address(), change(GroupAction::Update, "jobs", &[], &[DROPS])).await.unwrap();
     let is_committed = |outcome: &v1::Outcome| outcome.kind() == v1::OutcomeKind::Committed;
     until("the gate is gone", async || push_once(&node, "jobs", 10).await, is_committed).await;
+}
+
+async fn abandoned_group_of_all_keys_warns_and_then_names_the_command_that_frees_producers(workers: u16) {
+    const COMMAND: &str = "`broky groups delete all`";
+    let node = TestNode::start(workers);
+    send(node.address(), change(GroupAction::Create, "all", &["*"], &[SMALL])).await.unwrap();
+    push(&node.client().await, "any", 0..6, 10_000).await;
+    let outlook = async || get(node.admin(), "/overview").await.body;
+    until("the status warns", outlook, |body| body.contains("queue_abandoned") && body.contains(COMMAND)).await;
+    let warned = until_report(&node, "all", |report| has_problem(report, "will reject matching pushes")).await;
+    assert_eq!(warned["is_rejecting"], false);
+    let is_explained = |outcome: &v1::Outcome| outcome.reason.contains("no member runs");
+    let outcome = until("the backlog is full", async || push_once(&node, "any", 10_000).await, is_explained).await;
+    assert!(outcome.code() == ErrorCode::BacklogFull && outcome.reason.contains(COMMAND), "{outcome:?}");
+    assert_eq!(report(&node, "all").await["lost_messages"], 0);
+    send(node.address(), change(GroupAction::Delete, "all", &[], &[])).await.unwrap();
+    let is_committed = |outcome: &v1::Outcome| outcome.kind() == v1::OutcomeKind::Committed;
+    until("the gate is gone", async || push_once(&node, "any", 10_000).await, is_committed).await;
 }
 
 async fn groups_together_stay_within_their_share(workers: u16) {
@@ -138,7 +158,7 @@ async fn groups_together_stay_within_their_share(workers: u16) {
     let groups = ["a", "b", "c", "d", "e", "f"];
     let mut bytes = 0;
     for group in groups {
-        create(&node, group, &[]).await;
+        create(&node, group, &[DROPS]).await;
         push(&client, group, 0..300, 50_000).await;
         let report = until_report(&node, group, |it| it["received_messages"] == 300 && it["is_stored"] == true).await;
         bytes += report["backlog_bytes"].as_u64().unwrap();
@@ -245,13 +265,45 @@ async fn idle_cluster_stores_no_positions(workers: u16) {
 }
 
 #[tokio::test]
-async fn idle_group_ends_with_an_event_that_counts_its_messages() {
-    let node = TestNode::start_with(1, |config| config.group_idle = Duration::from_secs(3));
-    push(&node.client().await, "jobs", 0..50, 1).await;
-    create(&node, "jobs", &[("start", "earliest")]).await;
-    let overview = async || get(node.admin(), "/overview").await.body;
-    until("the event", overview, |body| body.contains("group-ended") && body.contains("\"jobs\":50")).await;
-    assert_eq!(report(&node, "jobs").await, Value::Null);
+async fn abandoned_group_keeps_its_messages_and_reads_later_ones() {
+    let node = TestNode::start_with(1, |config| config.group_idle = Duration::from_secs(1));
+    let client = node.client().await;
+    for group in ["jobs", "empty"] {
+        create(&node, group, &[]).await;
+    }
+    push(&client, "jobs", 0..50, 1).await;
+    create(&node, "temporary", &[("idle_ms", "4000")]).await;
+    until_report(&node, "temporary", Value::is_null).await;
+    until_report(&node, "empty", |report| has_problem(report, "`broky groups delete empty`")).await;
+    push(&client, "empty", 0..1, 1).await;
+    assert_eq!(numbers(&mut join(&node, "jobs").await, 50).await, Vec::from_iter(0..50));
+    assert_eq!(numbers(&mut join(&node, "empty").await, 1).await, [0]);
+}
+
+#[tokio::test]
+async fn group_with_room_rejects_nothing_while_it_opens_its_subscription_again() {
+    let node = TestNode::start(3);
+    let client = node.client().await;
+    create(&node, "jobs", &[]).await;
+    for round in 0..50 {
+        send(node.address(), change(GroupAction::SeekLive, "jobs", &[], &[])).await.unwrap();
+        push(&client, "jobs", round..round + 1, 1).await;
+    }
+}
+
+#[tokio::test]
+async fn only_a_new_lasting_group_rejects_by_default() {
+    let node = TestNode::start(1);
+    create(&node, "new", &[]).await;
+    create(&node, "temporary", &[("idle_ms", "60000")]).await;
+    create(&node, "existing", &[DROPS]).await;
+    let _member = join(&node, "existing").await;
+    create(&node, "existing", &[]).await;
+    let _rejoined = Member::join(node.address(), Join { is_rejoin: true, ..member::join("lost", "lost", 1) }).await;
+    assert_eq!(report(&node, "new").await["options"]["when_full"], "reject");
+    for group in ["temporary", "existing", "lost"] {
+        assert_eq!(report(&node, group).await["options"]["when_full"], "drop_oldest", "{group}");
+    }
 }
 
 #[tokio::test]

@@ -107,7 +107,8 @@ async fn group_continues_after_its_last_settled_message(workers: u16) {
 async fn gap_notice_is_resent_until_a_member_confirms_it(workers: u16) {
     let node = TestNode::start(workers);
     let client = node.client().await;
-    let member = |id| Member::join(node.address(), Join { credit: 1, confirms_gaps: true, ..join(id) });
+    let dropping = |id| with_options(id, &[("when_full", "drop_oldest")]);
+    let member = |id| Member::join(node.address(), Join { credit: 1, confirms_gaps: true, ..dropping(id) });
     member(1).await.leave().await;
     // Push more than the node's memory holds, so that the node evicts messages that the group has not read.
     for _ in 0..400 {

@@ -92,10 +92,9 @@ pub enum Start {
 }
 
 /// What happens to a new message when the backlog is at its limit.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WhenFull {
     /// The group loses its oldest waiting messages, and reports a gap.
-    #[default]
     DropOldest,
     /// The nodes reject the push.
     Reject,
@@ -226,6 +225,7 @@ pub enum OptionError {
     },
 }
 
+/// The values of the options that a record or a rejoin omits. They must never change, or stored groups would change with them.
 impl Default for Options {
     fn default() -> Self {
         Self {
@@ -235,7 +235,7 @@ impl Default for Options {
             max_attempts: 0,
             dead_letter_key: String::new(),
             backlog_bytes_max: 0,
-            when_full: WhenFull::default(),
+            when_full: WhenFull::DropOldest,
             backoff: Duration::ZERO,
             backoff_max: BACKOFF_MAX_DEFAULT,
             idle: None,
@@ -259,10 +259,10 @@ impl Options {
     /// | `max_attempts` | number of failures; 0 for no limit | 0 |
     /// | `dead_letter_key` | a key; empty for none | empty |
     /// | `backlog_max` | bytes, at least 65,536; 0 for the node's default | 0 |
-    /// | `when_full` | `drop_oldest` or `reject` | `drop_oldest` |
+    /// | `when_full` | `drop_oldest` or `reject` | `drop_oldest`; a new group without `idle_ms` gets `reject` |
     /// | `backoff_ms` | 0 to 86,400,000 | 0 |
     /// | `backoff_max_ms` | 0 to 86,400,000 | 30,000 |
-    /// | `idle_ms` | at least 1,000; it can only grow | the node's time |
+    /// | `idle_ms` | at least 1,000; it can only grow | none: the group never ends |
     /// | `rate` | deliveries a second: 0.00001 to 1,000,000; 0 pauses the group | `none` |
     /// | `time_limit_ms` | 10 to 2,592,000,000; 0 for none | 0 |
     /// | `fair` | `true`, `false`, or the most running jobs of a key_partition: 1 to 1,000,000 | `false` |
@@ -273,8 +273,19 @@ impl Options {
         Self::default().with(&Stated::parse(values)?)
     }
 
+    /// The defaults of a new group. It rejects pushes when it is full, unless it is temporary: such a group drops its jobs anyway.
+    pub(crate) fn of_new_group(name: &GroupName, stated: &Stated) -> Self {
+        if stated.is_queue {
+            Self::of_queue(name)
+        } else if stated.idle().is_some() {
+            Self::default()
+        } else {
+            Self { when_full: WhenFull::Reject, ..Self::default() }
+        }
+    }
+
     /// The defaults of a *queue*. It drops no job, and retries a job for about eight hours.
-    pub(crate) fn of_queue(name: &GroupName) -> Self {
+    fn of_queue(name: &GroupName) -> Self {
         Self {
             when_full: WhenFull::Reject,
             max_attempts: 20,

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use broky_group::{Demands, GroupName, Leases, Starts, Support, UPGRADED_WAIT, Versions};
+use broky_group::{Demands, Leases, Starts, Support, UPGRADED_WAIT, Versions};
 use broky_host::group::SharedGate;
 use broky_proto::error::Refusal;
 use broky_proto::id::{Member, NodeId};
@@ -61,11 +61,8 @@ pub(crate) struct Hub {
     errands: mpsc::UnboundedSender<Errand>,
 }
 
-/// A request of a coordinator to the control thread. A coordinator has at most one open for each call of a client, and one
-/// for each group that ends.
+/// A request of a coordinator to the control thread. A coordinator has at most one open for each call of a client.
 pub(crate) enum Errand {
-    /// Announce that a group has ended for lack of members, with this many waiting messages.
-    Ended(GroupName, u64),
     /// Ask the nodes where their logs start. The answer is `None` when a leader is silent.
     Starts(oneshot::Sender<Option<Starts>>),
     /// Ask the nodes whether a request that has begun at this time has no responder.
@@ -193,7 +190,6 @@ pub(crate) async fn serve(admin: Arc<Admin>, mut errands: mpsc::UnboundedReceive
     let running_errands = async {
         while let Some(errand) = errands.recv().await {
             match errand {
-                Errand::Ended(group, jobs) => admin.announce_group_ended(group.as_str(), jobs),
                 Errand::Responders(sought, begun, permit, answer) => {
                     let admin = admin.clone();
                     spawn(async move {

@@ -17,9 +17,6 @@ use super::start::Saved;
 use crate::config::{NodeConfig, StartError};
 use crate::node::Node;
 
-/// No group of the file may end because it has been without members: 100 years.
-const GROUP_IDLE: Duration = Duration::from_hours(100 * 365 * 24);
-
 /// Whether a regular file begins as the files of `--save-on-stop` do.
 #[must_use]
 pub fn is_saved_file(path: &Path) -> bool {
@@ -55,7 +52,6 @@ fn config_for(file: &SavedFile) -> Option<NodeConfig> {
         workers: Some(shards),
         shards: Some(shards),
         stop_timeout: Duration::ZERO,
-        group_idle: GROUP_IDLE,
         publishes_events: false,
         ..NodeConfig::new("saved")
     })

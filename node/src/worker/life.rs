@@ -40,7 +40,7 @@ pub(crate) struct WorkerConfig {
     pub map: Arc<ClusterMap>,
     /// The channel to the control thread.
     pub to_control: mpsc::UnboundedSender<FromWorker>,
-    /// The worker deletes a consumer group after this time without members.
+    /// The worker warns of a consumer group after this time without members.
     pub group_idle: Duration,
     /// The limits of an MQTT session.
     pub mqtt_queue_bytes_max: usize,

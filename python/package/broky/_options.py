@@ -181,7 +181,7 @@ class SubscribeOptions(TypedDict, total=False):
 class GroupOptions(TypedDict, total=False):
     """Options of a group. An existing group keeps those that a call does not state.
 
-    A queue has other defaults: `max_attempts=20`, `backoff=1`, `backoff_max=3600` and `when_full="reject"`.
+    A queue has other defaults: `max_attempts=20`, `backoff=1` and `backoff_max=3600`.
     """
 
     mode: Literal["round_robin", "key_affinity", "exclusive"] | None
@@ -205,7 +205,7 @@ class GroupOptions(TypedDict, total=False):
     backlog_max: int | None
     """The limit for unsettled jobs, in bytes. Default: a quarter of the nodes' `--memory`."""
     when_full: Literal["drop_oldest", "reject"] | None
-    """At `backlog_max`: drop pushed jobs and report a gap (the default), or slow the producers down."""
+    """At `backlog_max`: slow the producers down (the default), or drop pushed jobs and report a gap (a temporary group's default)."""
     fair: bool | int | None
     """With `True`, the partitions take turns. With a number, each also runs at most that many jobs, across all workers."""
     rate: float | Literal["none"] | None

@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use broky_client::{Client, GroupEvent, GroupMember};
@@ -12,6 +13,8 @@ use super::super::target::Receive;
 
 /// Maximum number of messages to take from a member in one poll, so that other members and the publishers can run.
 const MESSAGES_MAX: usize = 1_024;
+/// The group is temporary, so that an interrupted run leaves nothing that fills up and stops producers.
+const IDLE: Duration = Duration::from_secs(60);
 
 /// All members of a group.
 pub(crate) struct Members {
@@ -24,7 +27,7 @@ impl Members {
     pub(super) async fn join(clients: Vec<Client>, name: &str, pattern: &str, credit: u16) -> Result<Self> {
         let mut members = Vec::with_capacity(clients.len());
         for client in &clients {
-            members.push(client.group(name, [pattern.to_owned()]).credit(credit.into()).await?);
+            members.push(client.group(name, [pattern.to_owned()]).idle(IDLE).credit(credit.into()).await?);
         }
         Ok(Self { members, _clients: clients })
     }

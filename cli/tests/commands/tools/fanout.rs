@@ -221,6 +221,19 @@ fn only_a_daemon_without_a_server_says_that_it_shares_no_records() {
 }
 
 #[test]
+fn tools_leave_no_rejecting_group_and_fanout_accepts_one() {
+    let node = ServedNode::start();
+    let daemon = Daemon::of(node.run(&["fanout", "--id", "s", "--topic", "t", "--listen", "127.0.0.1:0"]));
+    node.run(&["pubmsg", "--prefix", "", "t"]).finish(b"1\n").with_code(0);
+    for group in ["fanout.s.t", "pubmsg.t"] {
+        let shown = node.groups(&["show", group]).with_code(0).text();
+        assert!(shown.contains("when_full=drop_oldest"), "{shown}");
+    }
+    node.groups(&["update", "fanout.s.t", "--when-full", "reject"]).with_code(0);
+    assert_eq!(Service::start(&daemon.address, "a").next().text().trim_end(), "1");
+}
+
+#[test]
 fn topic_can_be_longer_than_the_name_of_a_group() {
     let node = ServedNode::start();
     let topics = ["1", "2"].map(|end| "t".repeat(248) + end);

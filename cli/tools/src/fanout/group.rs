@@ -11,7 +11,7 @@ use std::future::{IntoFuture as _, pending};
 use std::pin::Pin;
 use std::time::Duration;
 
-use broky_client::{Client, Gap, GroupBuilder, GroupError, GroupEvent, GroupMember, GroupMessage};
+use broky_client::{Client, Gap, GroupError, GroupEvent, GroupMember, GroupMessage, WhenFull};
 use broky_shell::say;
 
 use super::frames::RecordId;
@@ -47,15 +47,26 @@ impl Group {
         Self { client, name, topic: topic.to_owned(), limits }
     }
 
-    fn member(&self) -> GroupBuilder {
-        self.client.group(&self.name, [self.topic.clone()]).ack_deadline(DEADLINE)
+    /// Joins the group. A new one drops its oldest records when it is full, and an existing one keeps its policy.
+    fn join(&self, name: &str, credit: u64, weight: u32) -> Joining {
+        let member = || {
+            let group = self.client.group(&self.name, [self.topic.clone()]).ack_deadline(DEADLINE);
+            group.name(name).credit(credit).weight(weight)
+        };
+        let dropping = member().when_full(WhenFull::DropOldest).into_future();
+        let with_any_policy = member();
+        Box::pin(async move {
+            match dropping.await {
+                Err(GroupError::Mismatch(_)) => with_any_policy.await,
+                joined => joined,
+            }
+        })
     }
 
-    /// Joins the group and leaves it again, for two reasons:
-    /// - This creates a missing group. The group then keeps records until the first service instance connects.
-    /// - This keeps an existing group from expiring. By default, a group ends after seven days without members.
+    /// Joins the group and leaves it again. This creates a missing group, which then keeps records until the first service
+    /// instance connects.
     pub(crate) async fn touch(&self) -> Result<(), GroupError> {
-        let mut member = self.member().credit(1).name("fanout").await?;
+        let mut member = self.join("fanout", 1, 1).await?;
         let record = loop {
             let Ok(Some(event)) = tokio::time::timeout(TOUCH, member.next()).await else { break None };
             match event? {
@@ -107,7 +118,7 @@ impl Membership {
 
     fn join_after(pause: Duration, group: &Group, instance: &str, weight: u32) -> Self {
         let credit = u64::try_from(group.limits.in_flight).unwrap_or(u64::MAX);
-        let joining = group.member().credit(credit).weight(weight).name(instance).into_future();
+        let joining = group.join(instance, credit, weight);
         Self::Joining(Box::pin(async move {
             tokio::time::sleep(pause).await;
             joining.await

@@ -49,7 +49,7 @@ use super::node::LocalNode;
 
 /// How long the daemon tries to reach a broky node at startup.
 const REACH_WITHIN: Duration = Duration::from_secs(30);
-/// How often the daemon joins the group while no instance is connected, so that the group does not expire.
+/// How often the daemon joins the group while no instance is connected, so that it reports losses and creates a lost group.
 const TOUCH_EVERY: Duration = Duration::from_secs(3600);
 /// Outages shorter than this are not reported, because another node usually takes over within this time.
 const OUTAGE_MIN: Duration = Duration::from_secs(3);
@@ -202,7 +202,7 @@ async fn accept(fanout: &Arc<Fanout>, listener: TcpListener) -> Infallible {
     }
 }
 
-/// Joins the group regularly while no instance is connected, because a group without members expires after some days.
+/// Joins the group regularly while no instance is connected, because the group may be gone, or may have lost records.
 async fn keep_group(fanout: &Fanout) -> Infallible {
     loop {
         tokio::time::sleep(TOUCH_EVERY).await;

@@ -20,6 +20,8 @@ use super::store::Topic;
 /// How long a lease lasts without a renewal.
 const LEASE: Duration = Duration::from_secs(3);
 const RENEW_EVERY: Duration = Duration::from_millis(500);
+/// The lock's group ends after this time without a holder.
+const IDLE: Duration = Duration::from_hours(7 * 24);
 
 /// A lock that this process has taken.
 pub(super) struct Lock {
@@ -48,7 +50,8 @@ impl Lock {
     /// # Errors
     /// `GroupError::Mismatch` when another source has the lock.
     pub(super) async fn take(broky: &Client, topic: &Topic) -> Result<Self, GroupError> {
-        let member = broky.group(topic.lock_name(), [KAFKA_LOCK]).mode(GroupMode::Exclusive).credit(1).await?;
+        let group = broky.group(topic.lock_name(), [KAFKA_LOCK]).mode(GroupMode::Exclusive).idle(IDLE);
+        let member = group.credit(1).await?;
         Ok(Self {
             member,
             lease: watch::Sender::new(Instant::now() + LEASE),

@@ -21,6 +21,8 @@ use crate::group_name;
 
 /// The first and the longest pause between two attempts to take the lock. The pause doubles after each attempt.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
+/// The lock's group ends after this time without a holder.
+const IDLE: Duration = Duration::from_hours(7 * 24);
 
 /// The lock of a topic. Dropping it frees the topic.
 pub(crate) struct Lock<'a> {
@@ -69,8 +71,9 @@ async fn join(reach: Reach<'_>, client: &Client, group: &str, wait: Duration) ->
     let name = format!("process {} at {}", std::process::id(), rustix::system::uname().nodename().to_string_lossy());
     let until = Instant::now() + wait;
     let (mut pause, pause_max) = PAUSES;
+    let member = || client.group(group, [PUBMSG_LOCK]).mode(GroupMode::Exclusive).idle(IDLE).name(&name);
     loop {
-        let attempt = async || match client.group(group, [PUBMSG_LOCK]).mode(GroupMode::Exclusive).name(&name).await {
+        let attempt = async || match member().await {
             Ok(member) => Ok(Ok(member)),
             Err(GroupError::Mismatch(reason)) => Ok(Err(reason)),
             Err(error) => Err(Refusal::from(error)),

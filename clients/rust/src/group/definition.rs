@@ -10,7 +10,7 @@ use bytes::Bytes;
 const ACK_DEADLINE: Duration = Duration::from_secs(30);
 /// The options that every node knows.
 const BASIC_OPTIONS: [&str; 5] = ["mode", "start", "ack_deadline_ms", "max_attempts", "dead_letter_key"];
-/// The options that older nodes refuse, with their defaults.
+/// The options that older nodes refuse, each with the value that a coordinator assumes when a rejoin omits it.
 const LATER_OPTIONS: [(&str, &str); 8] = [
     ("fair", "false"),
     ("time_limit_ms", "0"),

@@ -31,9 +31,9 @@ pub enum GroupStart {
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum WhenFull {
     /// The group loses its oldest messages, and a member gets a gap. Producers notice nothing.
-    #[default]
     DropOldest,
     /// The nodes reject pushes that match the group. A `Producer` retries them, and so slows to the group's speed.
+    #[default]
     Reject,
 }
 
@@ -95,8 +95,8 @@ macro_rules! option_setters {
             self.option("backlog_max", bytes.to_string())
         }
 
-        /// Sets what happens at [`backlog_max`](Self::backlog_max). Default: the group loses its oldest messages. Nodes
-        /// of version 0.2.0 refuse this option.
+        /// Sets what happens at [`backlog_max`](Self::backlog_max). Default: the nodes reject matching pushes. A
+        /// [temporary](Self::idle) group loses its oldest messages by default, unless it is a queue.
         pub fn when_full(self, when_full: WhenFull) -> Self {
             let name = match when_full {
                 WhenFull::DropOldest => "drop_oldest",

@@ -117,7 +117,7 @@ pub struct Options {
     pub change_every_ms: u64,
     /// The mean time until a member of a group restarts, after it has left or died, in milliseconds.
     pub member_restart_ms: u64,
-    /// A group ends after this time without members, in milliseconds.
+    /// After this time without members, in milliseconds, a temporary group ends, and any other one counts as abandoned.
     pub group_idle_ms: u64,
     /// The rate of each narrow link between two nodes, per direction. With 0, no link is narrow.
     pub link_bytes_per_ms: u64,

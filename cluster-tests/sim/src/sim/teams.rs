@@ -249,6 +249,7 @@ fn enqueue(team: &'static str, name: String, payload: Bytes) -> Bytes {
     let request = JobsRequest {
         group: team.to_owned(),
         patterns: vec![team.into()],
+        options: [("when_full".to_owned(), "drop_oldest".to_owned())].into(),
         rights: Some(all_rights()),
         action: JobsAction::Enqueue.into(),
         new_jobs: vec![job],

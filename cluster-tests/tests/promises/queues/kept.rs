@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use broky_client::{EnqueueError, EnqueueOutcome, GroupEvent, GroupSeek, JobState, Message, SubscribeOptions};
+use broky_client::{
+    EnqueueError, EnqueueOutcome, GroupEvent, GroupSeek, JobState, Message, SubscribeOptions, WhenFull,
+};
 use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::outcomes::next;
 use broky_cluster_tests::wait::{in_time, until};
@@ -18,13 +20,14 @@ fn job(key: &'static str, bytes: usize) -> Message {
 async fn neighbours_that_fill_the_node_cost_a_group_no_scheduled_job() {
     let node = TestNode::start(WORKERS);
     let client = node.client().await;
-    client.create_group(QUEUE, [QUEUE]).await.unwrap();
+    let create = async |name: &'static str| client.create_group(name, [name]).when_full(WhenFull::DropOldest).await;
+    create(QUEUE).await.unwrap();
     push(&client, (0..900).map(|_| job(QUEUE, 10_000).delay(HOUR))).await;
     let reminders = Counts { scheduled: 900, ..EMPTY };
     until_counts(&client, reminders).await;
     for name in ["a", "b", "c", "d", "e", "f"] {
         // The records of the jobs that the previous neighbour has dropped can still take the room.
-        until("the neighbour exists", async || client.create_group(name, [name]).await, Result::is_ok).await.unwrap();
+        until("the neighbour exists", async || create(name).await, Result::is_ok).await.unwrap();
         push(&client, (0..260).map(|_| job(name, 50_000))).await;
         let has_saved = |it: &Value| it["received_messages"] == 260 && it["is_stored"] == true;
         until("the neighbour has its jobs", async || report(&node, name).await, has_saved).await;
@@ -67,7 +70,7 @@ async fn each_seek_keeps_scheduled_jobs_and_dead_letters_and_counts_the_rest() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_group_with_scheduled_or_enqueued_jobs_stays_with_a_warning() {
+async fn idle_group_stays_with_a_warning_unless_it_is_temporary() {
     let node = TestNode::start_with(WORKERS, |config| config.group_idle = Duration::from_secs(3));
     let client = node.client().await;
     client.enqueue(QUEUE, "waits").create().await.unwrap();
@@ -75,11 +78,9 @@ async fn idle_group_with_scheduled_or_enqueued_jobs_stays_with_a_warning() {
     client.create_group("temporary", ["later"]).idle(Duration::from_secs(3)).await.unwrap();
     push(&client, [job("later", 1).delay(HOUR)]).await;
     client.create_group("unused", ["unused"]).await.unwrap();
-    for group in ["temporary", "unused"] {
-        until("the group ends", async || report(&node, group).await, Value::is_null).await;
-    }
-    for group in [QUEUE, "later"] {
-        until_problem(&node, group, "start a worker, or delete the group").await;
+    until("the group ends", async || report(&node, "temporary").await, Value::is_null).await;
+    for group in [QUEUE, "later", "unused"] {
+        until_problem(&node, group, "start a member; if the group is unused").await;
     }
     assert_eq!(counts(&client.jobs(QUEUE)).await, Counts { waiting: 1, ..EMPTY });
     assert_eq!(counts(&client.jobs("later")).await, Counts { scheduled: 1, ..EMPTY });
@@ -89,7 +90,7 @@ async fn idle_group_with_scheduled_or_enqueued_jobs_stays_with_a_warning() {
 async fn full_group_drops_dead_letters_first_and_keeps_its_scheduled_job() {
     let node = TestNode::start(WORKERS);
     let client = node.client().await;
-    let mut member = client.group(QUEUE, [QUEUE]).backlog_max(65_536).await.unwrap();
+    let mut member = client.group(QUEUE, [QUEUE]).backlog_max(65_536).when_full(WhenFull::DropOldest).await.unwrap();
     push(&client, [job(QUEUE, 1).delay(HOUR).priority(9)]).await;
     for _ in 0..80 {
         push(&client, [job(QUEUE, 1_000)]).await;

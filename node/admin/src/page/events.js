@@ -17,7 +17,6 @@ const WORDS = {
   "node-forgotten": (event) => `${event.node} was removed`,
   "subscriber-missed": (event) => `${event.subscriber} missed ${count(event.messages)} messages at ${event.node}`,
   "follower-left": (event) => `${event.follower} is out of sync in ${some(event.vbuckets, "vbucket")} of ${event.node}: ${event.reason}`,
-  "group-ended": (event) => `group ${event.group} ended without members, and dropped ${some(event.jobs, "waiting job")}`,
   "recovered": (event) => `${event.node} kept ${some(event.messages, "message")} and ${some(event.values, "value")} in ` +
     `${some(event.vbuckets, "vbucket")}, and ${event.empty_vbuckets} start empty; the newest messages may be missing`,
 };

@@ -84,9 +84,9 @@ pub enum Note {
     CannotStart,
     /// The group has neither members nor messages, and stops to make room for another one.
     Rests,
-    /// The group is deleted, because it had no members for [`Settings::idle_max`](super::Settings::idle_max).
-    EndedIdle {
-        /// The size of its backlog.
-        jobs: usize,
+    /// The group has had no members for [`Settings::idle_max`](super::Settings::idle_max), or fills up without any.
+    Abandoned {
+        /// How to end that.
+        cure: String,
     },
 }

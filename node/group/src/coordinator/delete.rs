@@ -10,7 +10,7 @@ use broky_proto::v1::{ConsumeResponse, ErrorCode, PushResponse};
 use broky_records::{Loader, Writer};
 use serde::{Deserialize, Serialize};
 
-use super::action::{Action, CallId, Note, Ticket};
+use super::action::{Action, CallId, Ticket};
 use super::context::{Context, Site};
 use super::records::{Records, records_of, removal_of};
 use super::running::Running;
@@ -51,8 +51,6 @@ pub(super) enum Asker {
     Operator,
     /// A client, which gets the result as the response of its call.
     Client,
-    /// The coordinator itself, because the group has had no members for [`Settings::idle_max`](super::Settings::idle_max).
-    Idle,
     /// The coordinator itself, because a temporary group has had no members for its own time.
     Temporary,
 }
@@ -73,12 +71,8 @@ pub(super) struct Removal {
     asker: Asker,
     /// The size of the backlog.
     jobs: usize,
-    /// Whether the group has gaps that no member has confirmed.
-    has_gaps: bool,
     /// Whether the group is about to start, and then finds out whether its stored members still live.
     may_start: bool,
-    /// Whether the group did not run, so that its jobs are unknown.
-    has_rested: bool,
     loader: Loader,
     until: Timestamp,
     /// Has the removal, once the records are known. A removal that fails is not repeated.
@@ -136,8 +130,7 @@ impl Coordinator {
         }
         let site = self.site_of(host.shard(), name).map_err(Deletion::failed)?;
         let call = CallId(site.last_id);
-        let removal =
-            Removal { may_start: !self.is_full(), has_rested: true, ..Removal::new(host, &site, call, asker) };
+        let removal = Removal { may_start: !self.is_full(), ..Removal::new(host, &site, call, asker) };
         self.insert(Slot::removing(removal, site));
         Ok(call)
     }
@@ -163,17 +156,11 @@ impl Deleting {
             Deletion::not_stored()
         } else if group.timeline().idle_since == 0 || group.idle_for(self.until) < self.idle_for {
             Deletion::awaits_members()
-        } else if self.asker == Asker::Idle && group.has_promised_jobs() {
-            Deletion::failed("the group has got a job that must stay")
         } else {
             running.share.close_gates(cx);
             cx.observe(Step::Ended, group);
             let removal = Removal::new(cx.host, cx.site, self.call, self.asker);
-            return Some(Removal {
-                has_gaps: group.progress().has_gaps(),
-                jobs: group.stats().messages_held,
-                ..removal
-            });
+            return Some(Removal { jobs: group.stats().messages_held, ..removal });
         };
         self.asker.answer(cx, self.call, refused, 0);
         None
@@ -188,18 +175,7 @@ impl Removal {
     fn new(host: &dyn Host, site: &Site, call: CallId, asker: Asker) -> Self {
         let loader = Loader::new(host.shard(), site.vbucket);
         let until = host.clock().now.plus(WAIT_MAX);
-        Self {
-            call,
-            asker,
-            jobs: 0,
-            has_gaps: false,
-            may_start: false,
-            has_rested: false,
-            loader,
-            until,
-            writer: None,
-            result: None,
-        }
+        Self { call, asker, jobs: 0, may_start: false, loader, until, writer: None, result: None }
     }
 
     pub(super) fn is_pushed(&self) -> bool {
@@ -233,9 +209,6 @@ impl Removal {
             self.result.unwrap_or_else(|| Deletion::failed("the records of the group cannot be read at present"));
         if result == Deletion::Deleted {
             cx.save_definition();
-            if self.asker == Asker::Idle {
-                cx.note(Note::EndedIdle { jobs: self.jobs });
-            }
         }
         self.asker.answer(cx, self.call, result, self.jobs);
     }
@@ -250,15 +223,9 @@ impl Removal {
         if self.may_start && records.is_some_and(|records| !records.roster.members.is_empty()) {
             return Err(Deletion::awaits_members());
         }
-        // An operator who deletes a group sees the size of its backlog. The end of an idle group may have no witness.
-        let has_chunks = found.iter().any(|record| record.chunk_number().is_some());
-        if self.asker == Asker::Idle && has_chunks && self.has_rested {
-            return Err(Deletion::failed("the group does not run, and may have jobs that must stay"));
-        }
-        let is_loss = self.asker == Asker::Idle && (self.jobs > 0 || self.has_gaps);
         let names: Vec<_> = found.into_iter().map(|record| record.name).collect();
         let writer = self.writer.insert(Writer::new(cx.site.epoch, backoff()));
-        writer.add(removal_of(&cx.site.name, &names, is_loss), usize::MAX);
+        writer.add(removal_of(&cx.site.name, &names), usize::MAX);
         cx.write(writer, false);
         Ok(())
     }

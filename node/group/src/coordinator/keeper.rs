@@ -1,6 +1,5 @@
-//! Keeps the stored groups of a coordinator running, and ends those that have had no members for a long time.
+//! Keeps the stored groups of a coordinator running, and ends the temporary ones after their time without members.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_proto::time::Timestamp;
@@ -16,8 +15,7 @@ use crate::options::GroupName;
 /// After a new cluster map, the coordinator looks for groups at once, and then after pauses that double from this one on. A
 /// new leader sees the newest records only when it has committed them.
 const PAUSE_MIN: Duration = Duration::from_millis(25);
-/// The longest pause is an eighth of `Settings::idle_max`, within these bounds.
-const PAUSE_BOUNDS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// A look takes about 5 µs for each group. The next one waits this long for each, so that a burst of maps cannot stall the worker.
 const PAUSE_PER_GROUP: Duration = Duration::from_micros(100);
 /// A group with the option `idle_ms` ends at most this much later.
@@ -35,8 +33,6 @@ pub(super) struct Keeper {
     pause: Duration,
     /// The stored groups that are to start.
     queue: Vec<GroupName>,
-    /// The stored groups that cannot run because too many do, each with the time at which the coordinator found it so.
-    resting: BTreeMap<GroupName, Timestamp>,
 }
 
 impl Keeper {
@@ -69,33 +65,19 @@ impl Coordinator {
     }
 
     pub(super) fn keep_groups(&mut self, host: &mut dyn Host, clock: Clock, out: &mut Vec<Action>) {
-        let pause_max = (self.settings.idle_max / 8).clamp(PAUSE_BOUNDS.0, PAUSE_BOUNDS.1);
-        self.keeper.pause = (self.keeper.pause * 2).clamp(PAUSE_MIN, pause_max);
+        self.keeper.pause = (self.keeper.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
         let stored = led_rosters(host.shard());
         self.keeper.earliest_at = clock.now.plus(PAUSE_PER_GROUP * u32::try_from(stored.len()).unwrap_or(u32::MAX));
         self.keeper.next_at = clock.now.plus(self.keeper.pause).max(self.keeper.earliest_at);
         let names = stored.iter().map(|roster| roster.group.clone()).chain(host.lost_groups());
         self.keeper.queue = names.filter(|name| self.find(name).is_none()).collect();
-        let mut rested = std::mem::take(&mut self.keeper.resting);
         for roster in stored {
-            let idle = match self.find(&roster.group) {
-                Some(slot) => slot.running().and_then(|running| running.group.idle_for(clock.now)),
-                None => {
-                    let since = rested.remove(&roster.group).unwrap_or(clock.now);
-                    self.keeper.resting.insert(roster.group.clone(), since);
-                    Some(clock.now.since(since))
-                }
-            };
-            let own_max = self.find(&roster.group).and_then(|slot| slot.running()?.group.own_idle_max());
-            if let Some((max, idle)) = own_max.zip(idle) {
-                self.keeper.look_at(clock.now.plus(max.saturating_sub(idle).max(OWN_IDLE_PAUSE)));
-            }
             let running = self.find(&roster.group).and_then(Slot::running);
-            let must_stay = || own_max.is_none() && running.is_some_and(|running| running.group.has_promised_jobs());
-            if idle.is_some_and(|idle| idle >= own_max.unwrap_or(self.settings.idle_max)) && !must_stay() {
-                let asker = if own_max.is_some() { Asker::Temporary } else { Asker::Idle };
+            let Some(left) = running.and_then(|running| running.group.time_left(clock.now)) else { continue };
+            self.keeper.look_at(clock.now.plus(left.max(OWN_IDLE_PAUSE)));
+            if left.is_zero() {
                 // After a failure, the next look tries again.
-                let _ = self.begin_deletion(host, &roster.group, asker, out);
+                let _ = self.begin_deletion(host, &roster.group, Asker::Temporary, out);
             }
         }
     }

@@ -86,7 +86,7 @@ const TIMERS_MAX: usize = 32;
 /// The limits of a coordinator's groups.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Settings {
-    /// A group ends after this time without members.
+    /// After this time without members, a group counts as abandoned. It stays, and has a problem.
     pub idle_max: Duration,
     /// The limit of a backlog without the option `backlog_max`.
     pub backlog_bytes_max: usize,
@@ -361,9 +361,7 @@ impl Coordinator {
         self.timers.remove(&(std::mem::replace(&mut slot.turn_at, next), key));
         self.timers.insert((next, key));
         self.admission.note(key, slot.running().map_or(Need::None, Running::need));
-        if let Some(left) =
-            slot.running().and_then(|it| Some(it.group.own_idle_max()?.saturating_sub(it.group.idle_for(clock.now)?)))
-        {
+        if let Some(left) = slot.running().and_then(|running| running.group.time_left(clock.now)) {
             self.keeper.look_at(clock.now.plus(left.max(keeper::OWN_IDLE_PAUSE)));
         }
         let heap_bytes = slot.state.heap_bytes(&self.settings);

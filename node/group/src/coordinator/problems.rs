@@ -70,6 +70,24 @@ pub(super) fn is_rejecting(group: &Group) -> bool {
 
 /// Why a backlog is full, and how to make room. `is_stalled` says that the group has settled nothing for a while.
 pub(super) fn why_full(cx: &Context<'_>, group: &Group, is_stalled: bool) -> Cow<'static, str> {
+    let cause = cause_and_cure(cx, group, is_stalled);
+    if group.members().next().is_some() { cause } else { format!("{cause}; {}", if_unused(cx)).into() }
+}
+
+fn if_unused(cx: &Context<'_>) -> String {
+    format!("if the group is unused, run `broky groups delete {}`", cx.site.name)
+}
+
+/// Whether a group seems forgotten. A rejecting one says so while it still has room, because it will stop its producers.
+fn is_abandoned(cx: &Context<'_>, group: &Group) -> bool {
+    let Some(idle) = group.idle_for(cx.now()).filter(|_| group.members().next().is_none()) else { return false };
+    let options = group.options();
+    let is_filling = options.when_full() == WhenFull::Reject && group.backlog_bytes() > group.backlog_bytes_max() / 2;
+    let is_overdue = options.idle.is_none() && idle >= cx.settings.idle_max;
+    (is_filling || is_overdue) && !is_rejecting(group)
+}
+
+fn cause_and_cure(cx: &Context<'_>, group: &Group, is_stalled: bool) -> Cow<'static, str> {
     let is_short = group.backlog_bytes_max() < backlog_bytes_max(cx.settings, group.options());
     let Some(share) = cx.host.share_of(&cx.site.name).filter(|_| is_short) else {
         return why_full_without_share(cx.settings, group, is_stalled).into();
@@ -96,7 +114,7 @@ fn why_full_without_share(settings: &Settings, group: &Group, is_stalled: bool) 
     } else if group.options().is_paused() {
         "the group is paused: raise its rate"
     } else if group.members().next().is_none() {
-        "no member runs: start one, raise backlog_max, or delete the group"
+        "no member runs: start one, or raise backlog_max"
     } else if group.options().rate.is_some() {
         "the group has a rate: raise that, or backlog_max"
     } else if is_stalled && jobs.in_flight().jobs > 0 {
@@ -140,8 +158,10 @@ impl Problems {
         } else if self.stats.oversized > before.oversized {
             cx.note(Note::Drops { cure: "a message exceeds backlog_max: raise that".to_owned() });
         }
-        let is_overdue =
-            group.options().idle.is_none() && group.idle_for(now).is_some_and(|idle| idle >= cx.settings.idle_max);
+        let is_abandoned = is_abandoned(cx, group);
+        if is_abandoned {
+            cx.note(Note::Abandoned { cure: format!("start a member; {}", if_unused(cx)) });
+        }
         let is_recent = |at: Option<Timestamp>| at.is_some_and(|at| now.since(at) < LOSS_SHOWN);
         let conditions = [
             (is_rejecting(group), Problem::Rejecting),
@@ -159,14 +179,16 @@ impl Problems {
             (facts.dead_letter_failure.is_some(), Problem::DeadLetters),
             (group.failing().is_some(), Problem::Failing),
             (hanging(group).is_some(), Problem::Hanging),
-            (is_overdue && group.has_promised_jobs(), Problem::Abandoned),
+            (is_abandoned, Problem::Abandoned),
         ];
         let found = conditions.into_iter().filter_map(|(applies, problem)| applies.then_some(problem));
         let earlier = std::mem::replace(&mut self.found, found.chain(group.stop().map(Problem::Stopped)).collect());
-        self.logged.retain(|(_, at)| now.since(*at) < LOG_PERIOD);
+        // Thousands of groups can be abandoned for months, so each says it only once.
+        self.logged
+            .retain(|(problem, at)| now.since(*at) < LOG_PERIOD || is_abandoned && *problem == Problem::Abandoned);
         self.shown.clear();
         for problem in self.found.iter().copied().filter(|problem| earlier.contains(problem)) {
-            let text = Self::text(problem, group, facts, &cure);
+            let text = Self::text(cx, problem, group, facts, &cure);
             if !self.logged.iter().any(|(logged, _)| *logged == problem) {
                 cx.note(Note::Problem(text.clone()));
                 self.logged.push((problem, now));
@@ -175,7 +197,7 @@ impl Problems {
         }
     }
 
-    fn text(problem: Problem, group: &Group, facts: &Facts<'_>, cure: &str) -> String {
+    fn text(cx: &Context<'_>, problem: Problem, group: &Group, facts: &Facts<'_>, cure: &str) -> String {
         let (limit, wanted) = (group.backlog_bytes_max(), facts.backlog_bytes_max);
         match problem {
             Problem::Rejecting => format!("the backlog is full, so the nodes reject matching pushes; {cure}"),
@@ -220,8 +242,13 @@ impl Problems {
                      since; restart it if it hangs, or raise ack_deadline_ms for long work"
                 )
             }
-Problem::Abandoned => "the group has had no member for --group-idle, and stays only for its scheduled and enqueued jobs; start a \
-                 worker, or delete the group".to_owned(),
+            Problem::Abandoned => {
+                let outcome = match group.options().when_full() {
+                    WhenFull::Reject => "reject matching pushes",
+                    WhenFull::DropOldest => "drop its oldest messages",
+                };
+                format!("no member runs, and the group will {outcome} when it is full; start a member; {}", if_unused(cx))
+            }
             Problem::Stopped(Stop::Backlog) => {
                 format!("the backlog is full, and further messages wait in the log until it evicts them; {cure}")
             }

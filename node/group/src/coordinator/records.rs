@@ -41,7 +41,7 @@ use crate::outbox::Outbox;
 use crate::progress::{CHUNK_PREFIX, STATES_PREFIX};
 use crate::record::{BacklogRecord, Progress, Roster, malformed};
 
-/// This record has no time to live, because a jump of the wall clock would end that.
+/// Releases up to 0.7.0 have left this record when they ended an idle group with messages.
 pub(super) const ENDED: &str = "ended";
 
 /// The record that proves the existence of a group.
@@ -89,13 +89,10 @@ pub fn vbucket_of(group: &GroupName, vbuckets: VBucketCount) -> VBucketId {
 }
 
 /// The messages that remove the records with these names. The roster goes first, because a group without it does not exist.
-/// With `is_loss`, they also store the record `ended`.
-pub(super) fn removal_of(group: &GroupName, names: &[String], is_loss: bool) -> Vec<Message> {
+pub(super) fn removal_of(group: &GroupName, names: &[String]) -> Vec<Message> {
     let mut partition = partition_of(group);
     let (roster, others): (Vec<_>, Vec<_>) = names.iter().partition(|name| *name == ROSTER);
-    let removed = roster.into_iter().chain(others).filter(|name| !is_loss || *name != ENDED);
-    let ended = is_loss.then(|| partition.record(ENDED, Bytes::from_static(b"1")));
-    ended.into_iter().chain(removed.map(|name| partition.record(name, Bytes::new()))).collect()
+    roster.into_iter().chain(others).map(|name| partition.record(name, Bytes::new())).collect()
 }
 
 /// Removes the records from `out`, and returns the messages that store them and the records `positions`, in the order of

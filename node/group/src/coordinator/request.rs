@@ -213,7 +213,8 @@ impl Asked {
                 Err(refusal) => return Some(Err(refusal)),
             },
         };
-        let defaults = if stated.is_queue { Options::of_queue(&cx.site.name) } else { Options::default() };
+        // A rejoin restores a group that has lost its records, and may omit `drop_oldest`.
+        let defaults = if self.is_rejoin() { Options::default() } else { Options::of_new_group(&cx.site.name, stated) };
         let options = define(cx, &defaults, stated).and_then(|options| {
             check_author(cx, rights.as_ref(), &options)?;
             if matches!(self, Self::Change(_)) {
@@ -370,7 +371,10 @@ pub(super) fn check_author(cx: &Context<'_>, rights: Option<&Rights>, options: &
     let Some(Rights { push, .. }) = rights.filter(|_| options.when_full() == WhenFull::Reject) else { return Ok(()) };
     let as_reader = Rights { subscribe: push.clone(), push: Vec::new() };
     cx.host.patterns().check_rights(&as_reader, options.patterns(), "").map_err(|_| {
-        cx.refusal(ErrorCode::Denied, "`when_full` = `reject` needs the permission to push to the group's patterns")
+        let reason = "`when_full` = `reject`, the default, can stop producers, so it needs the permission to push to the \
+                      group's patterns; let a user with that permission create or update the group, or state \
+                      `when_full` = `drop_oldest`";
+        cx.refusal(ErrorCode::Denied, reason)
     })
 }
 

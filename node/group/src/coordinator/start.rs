@@ -186,7 +186,7 @@ impl Creation {
             cx.note(Note::MayBeLost);
             running.group.report_lost_position();
         }
-        running.store_start(cx, removal_of(&cx.site.name, &self.remains, false), ended);
+        running.store_start(cx, removal_of(&cx.site.name, &self.remains), ended);
     }
 
     pub(super) fn handle_pushed(

@@ -7,7 +7,7 @@ use broky_proto::v1::{self, JobCounts, JobOutcome};
 use super::Group;
 use crate::handlers::enqueue::{self, Answer, Full};
 use crate::handlers::names;
-use crate::jobs::{Draft, Job, Kind, State};
+use crate::jobs::{Draft, Job};
 use crate::pool::Key;
 use crate::schedule::{Due, Zones};
 
@@ -78,23 +78,6 @@ impl Group {
     #[must_use]
     pub fn enqueued_job(&self, offset: Offset) -> Option<v1::Job> {
         self.progress.find_unsettled(ENQUEUED, offset).map(|key| self.describe(key))
-    }
-
-    /// Whether the group has a job that must outlast its time without members: an enqueued, a scheduled or a delayed one.
-    pub(crate) fn has_promised_jobs(&self) -> bool {
-        let is_promised = |job: &Job| match job.state {
-            State::Dead | State::Memo => false,
-            State::Delayed { .. } => true,
-            State::Unread
-            | State::Scheduled { .. }
-            | State::Queued { .. }
-            | State::Suspected { .. }
-            | State::Outstanding { .. }
-            | State::Leased { .. }
-            | State::DeadLetterDue
-            | State::DeadLetterSent => job.kind() != Some(Kind::Immediate),
-        };
-        self.jobs.iter().any(|(_, job)| is_promised(job))
     }
 
     /// The number of jobs in each state.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use broky_proto::id::{Offset, VBucketId};
+use broky_proto::time::Timestamp;
 use broky_proto::v1::SharedSubscription;
 
 use super::Group;
@@ -37,9 +38,9 @@ impl Group {
         self.subscriptions.give_up();
     }
 
-    /// After this time without members, the group ends. `None` when the node's time applies.
-    pub(crate) fn own_idle_max(&self) -> Option<Duration> {
-        self.options.idle.map(|stated| self.subscriptions.idle_max(stated))
+    /// The time until a temporary group without members ends. `None` for any other group.
+    pub(crate) fn time_left(&self, now: Timestamp) -> Option<Duration> {
+        Some(self.subscriptions.idle_max(self.options.idle?).saturating_sub(self.idle_for(now)?))
     }
 
     /// Whether the group skips a key that its patterns match.

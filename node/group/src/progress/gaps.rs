@@ -96,11 +96,6 @@ impl ProgressStore {
         self.gaps.has_changed = true;
     }
 
-    /// Whether a gap is not confirmed yet.
-    pub(crate) fn has_gaps(&self) -> bool {
-        self.gaps.len() > 0
-    }
-
     /// The earliest time at which the group resends a notice.
     pub(crate) fn gap_deadline(&self) -> Option<Timestamp> {
         self.gaps.deadline

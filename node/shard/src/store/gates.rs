@@ -37,7 +37,8 @@ impl Gate {
     #[must_use]
     pub fn new(group: String, interest: InterestKey, message_bytes_max: usize) -> Self {
         let full = format!(
-            "the backlog of group {group} is full; wait for its members, delete dead jobs, or raise its backlog_max"
+            "the backlog of group {group} is full; wait for its members, delete dead jobs, or raise its backlog_max; if \
+             the group is unused, run `broky groups delete {group}`"
         );
         let too_large = format!(
             "the message needs more than the {message_bytes_max} bytes that the backlog of group {group} may hold; \

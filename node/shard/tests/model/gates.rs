@@ -104,7 +104,8 @@ fn rejection_of_a_large_request_is_one_outcome_and_survives_forwarding() {
     assert_eq!((outcome.count, outcome.code(), outcome.retry), (60_000, BacklogFull, true));
     assert_eq!(
         outcome.reason,
-        "the backlog of group g-job* is full; wait for its members, delete dead jobs, or raise its backlog_max"
+        "the backlog of group g-job* is full; wait for its members, delete dead jobs, or raise its backlog_max; if \
+         the group is unused, run `broky groups delete g-job*`"
     );
 
     let (bytes, mut out) = (request.encode_to_vec(), Outbox::default());

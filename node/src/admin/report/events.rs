@@ -65,8 +65,6 @@ pub(crate) enum Kind {
     LeaderLost { vbuckets: usize },
     /// A subscriber of the node missed messages, and got a gap notice instead.
     SubscriberMissed { subscriber: String, messages: u64 },
-    /// A group that the node coordinated had no member for `--group-idle`. Its waiting jobs are dropped.
-    GroupEnded { group: String, jobs: u64 },
     /// The node removes a follower from the ISR of vbuckets that it leads.
     FollowerLeft { follower: String, reason: String, vbuckets: usize },
     /// Vbuckets that the node leads had no complete copy. `vbuckets` continue from their best copy, with these messages
@@ -87,7 +85,6 @@ impl Kind {
             Self::LeaderChanged { .. } => "leader-changed",
             Self::LeaderLost { .. } => "leader-lost",
             Self::SubscriberMissed { .. } => "subscriber-missed",
-            Self::GroupEnded { .. } => "group-ended",
             Self::FollowerLeft { .. } => "follower-left",
             Self::Recovered { .. } => "recovered",
         }
@@ -103,13 +100,7 @@ impl Event {
     /// Whether every node derives this event from the cluster map. If not, only the node where the event happened knows
     /// it.
     pub(crate) fn is_of_cluster(&self) -> bool {
-        !matches!(
-            self.kind,
-            Kind::SubscriberMissed { .. }
-                | Kind::GroupEnded { .. }
-                | Kind::FollowerLeft { .. }
-                | Kind::Recovered { .. }
-        )
+        !matches!(self.kind, Kind::SubscriberMissed { .. } | Kind::FollowerLeft { .. } | Kind::Recovered { .. })
     }
 
     /// Whether a node of version 0.2.0 can read this event in the report of another node.
@@ -164,11 +155,6 @@ pub(crate) fn known_events<'de, D: Deserializer<'de>>(list: D) -> Result<Vec<Eve
 }
 
 impl Admin {
-    /// Notes and publishes that a group has ended for lack of members, while `jobs` messages waited for it.
-    pub(crate) fn announce_group_ended(&self, group: &str, jobs: u64) {
-        self.announce(Kind::GroupEnded { group: group.to_owned(), jobs });
-    }
-
     /// Notes and publishes that this node removes a follower from ISRs.
     pub(crate) fn announce_follower_left(&self, follower: String, reason: &str, vbuckets: usize) {
         self.announce(Kind::FollowerLeft { follower, reason: reason.to_owned(), vbuckets });
@@ -364,11 +350,11 @@ mod tests {
 
     #[test]
     fn report_with_an_unknown_kind_of_event_is_readable() {
-        let ended = Event::new("a", Kind::GroupEnded { group: "mail".to_owned(), jobs: 50 });
+        let known = Event::new("a", Kind::NodeDied);
         let unknown = serde_json::json!({"event": "unheard-of", "id": "1", "time": 1.0, "node": "a"});
-        let report = serde_json::json!({"more_events": [unknown, ended]});
+        let report = serde_json::json!({"more_events": [unknown, known]});
         let report: crate::admin::json::NodeOverview = serde_json::from_value(report).unwrap();
-        assert_eq!(report.more_events.into_iter().map(|event| event.kind).collect::<Vec<_>>(), [ended.kind]);
+        assert_eq!(report.more_events.into_iter().map(|event| event.kind).collect::<Vec<_>>(), [known.kind]);
     }
 
     #[test]

@@ -147,13 +147,7 @@ impl Driver {
             Note::Rests => {
                 tracing::warn!(group = %name, "an unused group stops, because too many groups run; delete unused groups");
             }
-            Note::EndedIdle { jobs } => {
-                tracing::warn!(group = %name, jobs, "a group had no members for --group-idle, and has ended with its backlog");
-                if jobs > 0 {
-                    note_shortage(Cause::QueueEnded, None);
-                }
-                self.0.hub.send(Errand::Ended(name, jobs as u64));
-            }
+            Note::Abandoned { cure } => note_shortage(Cause::QueueAbandoned, Some(cure)),
         }
     }
 }

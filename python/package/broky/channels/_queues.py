@@ -17,6 +17,8 @@ from ._link import RETRY_SECONDS, Link, channels_errors
 from ._losses import log
 
 IDLE_SECONDS = 1.0
+QUEUE_IDLE_SECONDS = 7 * 86_400
+"""Channels has no call that deletes a channel, so its queue ends after this time without receivers."""
 
 
 class Queues:
@@ -74,7 +76,7 @@ class Queues:
         client, keys = await self._link.client(), self._link.keys
         if not await self._link.mark_if_room([keys.known(channel)]):
             log.warning("the values of the cluster are full, so flush will skip the channel %s", channel)
-        await self._link.retrying(lambda: client.create_queue(keys.queue(channel)))
+        await self._link.retrying(lambda: client.create_queue(keys.queue(channel), idle=QUEUE_IDLE_SECONDS))
 
     async def _keep_joining(self, channel: str) -> _Receiver:
         """Waits for the cluster without a limit. After an error, `runworker` would stop reading this channel."""

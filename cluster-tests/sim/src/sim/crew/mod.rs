@@ -151,6 +151,7 @@ impl Terms {
     fn definition(self) -> Join {
         let options = [
             ("mode", if self.is_ordered { "key_affinity" } else { "round_robin" }.to_owned()),
+            ("when_full", "drop_oldest".to_owned()),
             ("max_attempts", self.max_attempts.to_string()),
             ("ack_deadline_ms", self.deadline.as_millis().to_string()),
             ("time_limit_ms", self.time_limit.unwrap_or_default().as_millis().to_string()),

@@ -3,7 +3,7 @@
 use crate::sim::tally::{Cases, Tally};
 
 /// Counts of the events of the desk in a run.
-pub type DeskCoverage = Tally<Case, 21>;
+pub type DeskCoverage = Tally<Case, 20>;
 
 /// A case. The names have the same order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,15 +24,14 @@ pub enum Case {
     Sought,
     KeptBySeek,
     KeptInReplay,
-    IdleEnd,
     IdleStay,
     Run,
     PacedFailover,
     KeptAfterCut,
 }
 
-impl Cases<21> for Case {
-    const NAMES: [&str; 21] = [
+impl Cases<20> for Case {
+    const NAMES: [&str; 20] = [
         "acknowledged",
         "deleted",
         "deleted from a worker",
@@ -49,7 +48,6 @@ impl Cases<21> for Case {
         "removed by seeks",
         "kept by seeks",
         "kept over a failover in a replay",
-        "idle ends",
         "idle groups that stay",
         "runs of schedules",
         "rates over failovers",

@@ -40,8 +40,6 @@ pub(super) enum Exit {
     Sought,
     /// A seek goes to the end, or lets the group read the job again. This also removes a job that waits for its retry.
     Restarted,
-    /// The group has ended without members.
-    Ended,
     /// Nothing explains the exit.
     Lost,
 }
@@ -81,19 +79,18 @@ impl Job {
     }
 
     pub(super) fn check_exit(&self, exit: Exit) -> Result<(), Broken> {
-        use Exit::{Acked, AckedLate, Deleted, Dropped, Ended, Lost, NextRun, Replaced, Restarted, Sought};
+        use Exit::{Acked, AckedLate, Deleted, Dropped, Lost, NextRun, Replaced, Restarted, Sought};
         let of_stage: &[Exit] = match self.stage {
-            Stage::Unread => &[Acked, AckedLate, Deleted, Dropped, Sought, Restarted, Ended, Lost],
+            Stage::Unread => &[Acked, AckedLate, Deleted, Dropped, Sought, Restarted, Lost],
             Stage::Scheduled => &[Deleted, Replaced, Dropped],
             Stage::Delayed => &[AckedLate, Deleted, Replaced, Dropped, Restarted],
-            Stage::Waiting => &[AckedLate, Deleted, Replaced, Dropped, Sought, Restarted, Ended],
+            Stage::Waiting => &[AckedLate, Deleted, Replaced, Dropped, Sought, Restarted],
             Stage::Running => &[Acked, AckedLate, Replaced, NextRun, Sought, Restarted],
-            Stage::Dead => &[AckedLate, Deleted, NextRun, Dropped, Ended],
+            Stage::Dead => &[AckedLate, Deleted, NextRun, Dropped],
         };
         let is_enqueued = self.glance.vbucket == ENQUEUED;
         let is_protected = match exit {
             Dropped | Lost => is_enqueued,
-            Ended => is_enqueued && self.stage != Stage::Dead,
             Sought | Restarted => self.facts.run.is_some(),
             Acked | AckedLate | Deleted | Replaced | NextRun => false,
         };

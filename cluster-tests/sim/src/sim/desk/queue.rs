@@ -117,7 +117,7 @@ impl Queue {
     /// The coordinator that the newest map names, if it runs the group.
     pub(super) fn current(&self, map: &ClusterMap) -> Option<&View> {
         let epoch = map.vbucket(self.vbucket)?.epoch;
-        self.views.values().find(|view| view.epoch == epoch && !view.has_ended)
+        self.views.values().find(|view| view.epoch == epoch)
     }
 
     /// Notes that a coordinator learns of the end of a member's call.

@@ -36,7 +36,6 @@ pub(super) struct View {
     pub(super) epoch: Epoch,
     /// Sorted by their places.
     pub(super) jobs: Vec<Glance>,
-    pub(super) has_ended: bool,
     pub(super) is_paused: bool,
     /// Whether the backlog exceeds its limit by a quarter.
     pub(super) is_overfull: bool,
@@ -121,7 +120,7 @@ impl Judge<'_, '_> {
         self.view.is_overfull = self.view.backlog_bytes >= self.group.backlog_bytes_max().saturating_mul(5) / 4;
         match self.step {
             Step::Started(records) => return self.check_start(records.iter().any(|record| record.name == "roster")),
-            Step::Ended => return self.check_end(),
+            Step::Ended => return Err(("jobs stay", "a group without `idle_ms` ends".to_owned())),
             Step::Gap(vbucket, range) => {
                 self.queue.ledger.lose_from_log(|(id, offset)| id == *vbucket && range.contains(&offset))
             }
@@ -291,7 +290,7 @@ impl Judge<'_, '_> {
                 Exit::Sought | Exit::Restarted => self.scene.coverage.count(Case::Sought),
                 Exit::Dropped => self.check_dropped(&job)?,
                 // Only a gap excuses the job.
-                Exit::Lost | Exit::Ended => continue,
+                Exit::Lost => continue,
             }
             self.queue.ledger.owed.remove(&place_of(&job.glance));
         }
@@ -407,16 +406,6 @@ impl Judge<'_, '_> {
         missing.map_or(Ok(()), |(place, _)| {
             Err(("jobs stay", format!("the new coordinator lacks {place:?}: {:?}", ledger.facts[place])))
         })
-    }
-
-    fn check_end(&mut self) -> Result<(), Broken> {
-        self.view.has_ended = true;
-        self.scene.coverage.count(Case::IdleEnd);
-        // A deposed coordinator cannot remove the records.
-        if self.view.epoch == self.queue.epoch {
-            self.queue.forget(self.scene.time);
-        }
-        self.jobs().iter().try_for_each(|job| job.check_exit(Exit::Ended))
     }
 }
 

@@ -80,6 +80,7 @@ impl Program {
                 .values()
                 .into_iter()
                 .filter(|(name, _)| *name != "fair")
+                .chain(spec.idle.map(|idle| ("idle_ms", idle.as_millis().to_string())))
                 .map(|(name, value)| (name.to_owned(), value))
                 .collect(),
             member_id: rng.next().max(1),

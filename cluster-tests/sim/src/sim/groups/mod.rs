@@ -44,6 +44,8 @@ pub(super) struct Spec {
     /// The options at the group's creation.
     options: Options,
     ack_deadline: Duration,
+    /// The option `idle_ms` of a temporary group.
+    idle: Option<Duration>,
     /// Whether a coordinator has moved the group's position, so that members may get settled messages again.
     has_sought: bool,
 }
@@ -104,6 +106,7 @@ impl Spec {
             name,
             options: options.reading(patterns, Vec::new()),
             ack_deadline: Duration::from_millis(deadline_ms),
+            idle: None,
             has_sought: false,
         };
         (spec, tag)
@@ -120,9 +123,11 @@ impl World {
     /// Adds a consumer group and its members.
     fn add_group(&mut self, is_idle: bool) {
         let group = self.groups.all.len();
-        let (spec, tag) =
+        let (mut spec, tag) =
             Spec::draw(group, is_idle, &mut self.groups.rng, self.vbuckets, self.options.reject_per_mille);
-        self.checks.groups.add(tag, spec.vbucket, Duration::from_millis(self.options.group_idle_ms));
+        // Every third group must outlast the time after which the others end.
+        spec.idle = (group % 3 != 2).then(|| Duration::from_millis(self.options.group_idle_ms));
+        self.checks.groups.add(tag, spec.vbucket, spec.idle);
         self.groups.all.push(spec);
         self.change_group_later(group);
         for _ in 0..self.groups.rng.between(1, if is_idle { 1 } else { 4 }) {

@@ -157,7 +157,7 @@ impl Observer<'_> {
             Step::DeadLetterPushed(letter) => return facts.check_pushed(number, group.epoch(), letter),
             Step::Ended => {
                 coverage.idle_ends += 1;
-                return facts.check_end(number, self.time, group.epoch(), group.stats().messages_held > 0);
+                return facts.check_end(number, self.time, group.epoch());
             }
             Step::DeadLetter(vbucket, offset) => {
                 coverage.dead_letters += 1;

@@ -19,9 +19,6 @@ fn unsettled_of(facts: &Facts, offsets: &Offsets, vbuckets: VBucketCount) -> Opt
     if facts.stored.roster.is_none() {
         return Some("has not begun".to_owned());
     }
-    if facts.owes_notice {
-        return Some("has ended with messages, and no member has received a gap notice".to_owned());
-    }
     if let Some(number) = facts.stored.first_chunk() {
         return Some(format!("has not removed chunk {number}"));
     }

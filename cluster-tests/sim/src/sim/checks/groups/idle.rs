@@ -1,5 +1,4 @@
-//! A group ends only after elapsed time without members, whatever the wall clocks show. When it ends with messages, a later
-//! member gets a gap notice ([`super::all_settled`]).
+//! Only a temporary group ends, and only after elapsed time without members, whatever the wall clocks show.
 
 use broky_group::MemberId;
 use broky_proto::id::Epoch;
@@ -20,24 +19,20 @@ impl Groups {
     }
 
     /// Checks a group that its coordinator is about to delete.
-    pub(in crate::sim) fn check_end(
-        &mut self,
-        group: usize,
-        time: Timestamp,
-        epoch: Epoch,
-        has_messages: bool,
-    ) -> Result<(), Broken> {
-        let facts = &mut self.0[group];
-        facts.ends_with_messages = has_messages;
+    pub(in crate::sim) fn check_end(&self, group: usize, time: Timestamp, epoch: Epoch) -> Result<(), Broken> {
+        let facts = &self.0[group];
+        let Some(idle_max) = facts.idle_max else {
+            return Err(("idle end", "a group without `idle_ms` ends".to_owned()));
+        };
         // A deposed coordinator knows no later member, and cannot remove the records.
         if epoch < facts.started_in {
             return Ok(());
         }
         let age = time.since(facts.used_at.unwrap());
         // The monotonic clock of a node can be fast by 2 %.
-        if age >= facts.idle_max.mul_f64(0.95) {
+        if age >= idle_max.mul_f64(0.95) {
             return Ok(());
         }
-        Err(("idle end", format!("the group ends {age:?} after it was used, but must wait for {:?}", facts.idle_max)))
+        Err(("idle end", format!("the group ends {age:?} after it was used, but must wait for {idle_max:?}")))
     }
 }

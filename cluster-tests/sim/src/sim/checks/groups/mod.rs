@@ -34,7 +34,6 @@ use std::time::Duration;
 
 use broky_group::MemberId;
 use broky_proto::id::{Epoch, Offset, Token, VBucketId};
-use broky_proto::limits::COUNTED_GAP_MAX;
 use broky_proto::time::Timestamp;
 use broky_proto::v1;
 
@@ -82,8 +81,8 @@ pub(in crate::sim) struct Facts {
     nacked: BTreeMap<(VBucketId, Offset), (u64, Token)>,
     /// Whether the group may deliver settled messages anew, after a seek or the end of its records.
     may_replay: bool,
-    /// The group ends after this time without members.
-    idle_max: Duration,
+    /// A temporary group ends after this time without members.
+    idle_max: Option<Duration>,
     /// The highest epoch in which a coordinator has started the group.
     started_in: Epoch,
     /// The dead letters that a coordinator has decided on after its successor's start, each with that coordinator's epoch.
@@ -92,10 +91,6 @@ pub(in crate::sim) struct Facts {
     joined_at: BTreeMap<MemberId, Timestamp>,
     /// The committed records show that the group has started, or has had a member, at this time or later.
     used_at: Option<Timestamp>,
-    /// Whether the group had messages when a coordinator last began to delete it.
-    ends_with_messages: bool,
-    /// Whether the group was deleted with messages, and no member has received the notice.
-    owes_notice: bool,
 }
 
 impl Facts {
@@ -119,7 +114,7 @@ impl Facts {
 pub(in crate::sim) struct Groups(Vec<Facts>);
 
 impl Groups {
-    pub(in crate::sim) fn add(&mut self, tag: Option<u8>, vbucket: VBucketId, idle_max: Duration) {
+    pub(in crate::sim) fn add(&mut self, tag: Option<u8>, vbucket: VBucketId, idle_max: Option<Duration>) {
         self.0.push(Facts { tag, vbucket, idle_max, ..Facts::default() });
     }
 
@@ -140,7 +135,6 @@ impl Groups {
 
     /// Notes that the application of a member has received a gap notice.
     pub(in crate::sim) fn note_notified(&mut self, group: usize, vbucket: VBucketId, range: Range<u64>) {
-        self.0[group].owes_notice &= range.end - range.start < COUNTED_GAP_MAX;
         self.0[group].notices.push((vbucket, range));
     }
 
@@ -180,7 +174,6 @@ impl Groups {
             (facts.stored, facts.records_end) = (Stored::default(), below);
             facts.skipped.clear();
             facts.may_replay = true;
-            facts.owes_notice = false;
         }
     }
 }

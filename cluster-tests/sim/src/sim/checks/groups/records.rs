@@ -28,7 +28,6 @@ pub(super) fn see(facts: &mut Facts, offsets: &Offsets, name: &str, payload: &By
     if name == "roster" && payload.is_empty() {
         facts.skipped.clear();
         facts.may_replay = true;
-        facts.owes_notice |= facts.ends_with_messages;
     }
     if facts.stored.roster.is_none() {
         return Ok(());
