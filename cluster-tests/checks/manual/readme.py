@@ -6,6 +6,8 @@
 - `text` blocks are output of the block before them: these lines must appear, in this order. `...` is any text.
 - `python` blocks run in that bash, with the package of the wheel (scripts/build-wheel).
 
+The blocks run twice. The second time, the nodes load the data that they have saved, and the blocks before the first node are left out.
+
 Nothing is compiled here. A stand-in for `cargo` takes `build --release` as done, lets `run --release -- ..` start the given
 binary, and skips `test --workspace`; it refuses everything else. The blocks run in a folder that has all files of this one.
 
@@ -19,6 +21,7 @@ import shlex
 import sys
 import tempfile
 import time
+from itertools import dropwhile
 from pathlib import Path
 
 from checks.manual.blocks import Block, BlockError, Shell, blocks_of, check_output, taken_ports
@@ -89,6 +92,10 @@ def main() -> None:
         shell = Shell(prepare(Path(folder), Path(options.binary)), variables, BLOCK_SECONDS)
         try:
             check(blocks, shell)
+            saved = list(shell.folder().glob("state/broky/*/saved.bin"))
+            if len(saved) != 3:
+                raise BlockError(f"the three nodes have saved only {saved}")
+            check(list(dropwhile(lambda block: "broky serve" not in block.text, blocks)), shell)
         except BlockError as error:
             print(f"FAILED  {error}", flush=True)
             sys.exit(1)

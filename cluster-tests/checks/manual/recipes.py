@@ -2,6 +2,7 @@
 
 It also follows docs/typescript.md and docs/go.md to the end of their first section.
 Each page gets a fresh bash, in a folder with copies of examples/ and clients/. When its prose has `broky serve`, it also gets a node.
+Each page runs twice, the second time with the files and the saved data of the first.
 
 - A block after "Save this as `NAME`:" becomes that file.
 - An `sh` block is pasted. Each command must succeed, and no program may print a traceback.
@@ -31,7 +32,7 @@ from pathlib import Path
 
 from checks.clients.languages import GO_VARIABLES
 from checks.manual.blocks import Block, BlockError, Shell, blocks_of, check_output, taken_ports
-from checks.nodes import Processes, get, post, wait_for
+from checks.nodes import Processes, Server, get, post, wait_for
 from checks.script import ROOT, need_package, need_tool, need_wheel, new_parser, run_part, unpack_wheel
 from checks.web.browser import Browser, need_chromium
 
@@ -125,27 +126,37 @@ def recipe_of(path: Path) -> str:
     return f"{introduction}\n## {first_section}"
 
 
+def start_node(owner: Processes, variables: dict[str, str]) -> Server:
+    """Runs plain `broky serve`. Its data directory is the one that the commands of a page would use."""
+    command = ["env", "-i", f"PATH={variables['PATH']}", f"XDG_STATE_HOME={owner.folder / 'state'}", "broky", "serve"]
+    return owner.serve("node", command, lambda: get("127.0.0.1:7402", "/readyz") is not None)
+
+
 def check_page(path: Path, variables: dict[str, str], browser: Browser, seconds: float, is_verbose: bool) -> str:
     page = recipe_of(path)
     blocks = blocks_of(page)
     assert any(block.language == "text" for block in blocks), "the page shows no expected output"
-    wait_for("the previous page frees its ports", lambda: not taken_ports(PAGE_PORTS))
     with Processes() as owner:
         for folder in ("examples", "clients"):
             shutil.copytree(ROOT / folder, owner.folder / folder)
-        if "`broky serve`" in page:
-            owner.serve("node", ["env", "-i", f"PATH={variables['PATH']}", "broky", "serve"], lambda: get("127.0.0.1:7402", "/readyz") is not None)
-        shell = Shell(owner.folder, variables, seconds)
-        reader = Reader(page, shell, browser)
-        try:
-            for block in blocks:
-                reader.follow(block)
-        except BlockError as error:
-            raise BlockError(f"line {block.line}: {error}") from None
-        finally:
-            shell.end()
-        if is_verbose:
-            print(shell.output)
+        for run in ("first", "second"):
+            wait_for("the previous run frees its ports", lambda: not taken_ports(PAGE_PORTS))
+            node = start_node(owner, variables) if "`broky serve`" in page else None
+            shell = Shell(owner.folder, variables, seconds)
+            reader = Reader(page, shell, browser)
+            try:
+                for block in blocks:
+                    reader.follow(block)
+            except BlockError as error:
+                raise BlockError(f"line {block.line}, in the {run} run: {error}") from None
+            finally:
+                shell.end()
+            if node:
+                node.stop()
+            if is_verbose:
+                print(shell.output)
+            visit(browser, "about:blank")
+            browser.events.clear()
     return f"{len(blocks)} blocks"
 
 
