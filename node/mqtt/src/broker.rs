@@ -16,7 +16,7 @@ use crate::hub::Hub;
 use crate::link::{Address, Item, LinkId, decode_frame};
 use crate::records::{HostId, HostVBuckets, Number};
 use crate::report::{Note, Place, Remedy, Selection, SessionCursor, SessionReport, Stats};
-use crate::room::{Allowance, Usage};
+use crate::room::{Allowance, Usage, fair_queue_bytes};
 use crate::table::earliest;
 
 const PACKET_BYTES_MAX: usize = 2 << 20;
@@ -132,6 +132,8 @@ impl Broker {
     /// A `Delivery` with its gRPC prefix, or the end of its subscription.
     pub fn handle_delivery(&mut self, node: &dyn Node, ticket: Ticket, frame: &Result<Bytes, Refusal>) {
         self.input(node, |parts, cx| {
+            // The last turn may be long ago.
+            cx.out.fair_queue_bytes = fair_queue_bytes(node.shard().tightest_room());
             parts.hub(ticket.host).into_iter().for_each(|it| it.handle_delivery(cx, ticket, frame))
         });
     }
@@ -210,9 +212,13 @@ impl Broker {
             parts.front.turn(cx);
             parts.hosts.turn(cx);
             cx.out.cache.turn(cx.now);
+            let is_review_due = parts.allowance.next_at.is_some_and(|at| at <= cx.now);
             let excess_bytes = parts.allowance.review(cx, parts.usage(), parts.front.common.hub.common.fixed_bytes);
             if excess_bytes > 0 {
                 parts.shed(cx, excess_bytes);
+            }
+            if is_review_due && parts.usage().queue_bytes > cx.out.fair_queue_bytes {
+                parts.shorten_long_queues(cx);
             }
         });
         self.close_idle_links(node);
@@ -333,6 +339,14 @@ impl Parts {
 
     fn usage(&self) -> Usage {
         Usage::of(&self.front.common.hub, self.front.common.publish_bytes).plus(self.hosts.usage)
+    }
+
+    /// A queue that gets no new message must give way too.
+    fn shorten_long_queues(&mut self, cx: &mut Context<'_>) {
+        self.front.common.has_work = true;
+        for host in HostId::all().map(Some).chain([None]) {
+            self.hub(host).into_iter().for_each(|hub| hub.shorten_long_queues(cx));
+        }
     }
 
     /// Drops spare messages, and then the oldest ones of the longest queues.

@@ -32,7 +32,7 @@ pub struct Settings {
     pub workers: usize,
     /// The longest packet of a client. Values above 2 MiB count as 2 MiB.
     pub packet_bytes_max: usize,
-    /// At this size of its queue, a session loses its oldest messages.
+    /// At this size of its queue, a session loses its oldest messages, even if the node has room. `usize::MAX` for no limit.
     pub queue_bytes_max: usize,
     /// The longest life of a session without a connection.
     pub session_expiry_max: Duration,
@@ -177,6 +177,8 @@ pub(crate) struct Outbox {
     /// Whether it has none for further filters: of persistent sessions, and of clean ones.
     pub(crate) refuses_hosted_filters: bool,
     pub(crate) refuses_clean_filters: bool,
+    /// The present result of [`fair_queue_bytes`](crate::room::fair_queue_bytes).
+    pub(crate) fair_queue_bytes: usize,
     /// The open lookups of retained values that have gone beyond their first page.
     pub(crate) long_lookups: usize,
     serial: u64,

@@ -112,7 +112,7 @@ pub(crate) struct Filter {
     pub(crate) client: Number,
     pub(crate) text: Box<str>,
     pub(crate) options: Options,
-    /// Whether the session has yet to get retained values for it.
+    /// Whether the session has yet to send retained values for it.
     pub(crate) lacks_values: bool,
 }
 

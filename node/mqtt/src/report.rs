@@ -12,9 +12,9 @@ use crate::records::{ClientName, HostId, Number};
 /// Why a session does not get messages.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Loss {
-    /// Its queue was at its limit.
+    /// Its queue was at the limit that the operator has set.
     QueueFull,
-    /// The node's memory for sessions was full, and this queue was among the longest.
+    /// The node's memory for sessions was short, and this queue was among the longest.
     MemoryFull,
     /// The packet exceeds the limit of the client or of the node.
     TooLarge,

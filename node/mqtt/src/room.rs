@@ -5,6 +5,9 @@
 //! but both displace queued messages only from one half. Each worker also has a small *floor* for queues and for the filters of
 //! clean sessions, which neither full backlogs nor abandoned sessions can take.
 //!
+//! A worker can shorten only its own queues. So one queue may be at most twice as long as the room that is still free, which
+//! leaves room for the sessions of other workers and for groups. When these grow, long queues shrink.
+//!
 //! A stored body counts in the node's figure once, as a record. But it *weighs* in each hub that has a reference, because the
 //! body goes only when all of them drop theirs.
 
@@ -70,6 +73,16 @@ impl Usage {
     }
 }
 
+/// The size beyond which one queue gives way to others. An eighth of the room is assured against this limit.
+pub(crate) fn fair_queue_bytes(room: NodeRoom) -> usize {
+    let free_bytes = queues_bytes_max(room).saturating_sub(room.used_bytes);
+    free_bytes.saturating_mul(2).max(room.share_bytes / 8)
+}
+
+fn queues_bytes_max(room: NodeRoom) -> usize {
+    room.share_bytes / 8 * 7
+}
+
 impl Allowance {
     /// Returns the weight that the queues must drop. `clean_bytes` is the memory of the worker's clean sessions and their filters.
     pub(crate) fn review(&mut self, cx: &mut Context<'_>, usage: Usage, clean_bytes: usize) -> usize {
@@ -78,7 +91,9 @@ impl Allowance {
             self.counted_bytes = heap_bytes;
             cx.act(Action::CountHeap(self.counted_bytes));
         }
-        let NodeRoom { share_bytes, used_bytes, .. } = cx.node.shard().tightest_room();
+        let room = cx.node.shard().tightest_room();
+        let NodeRoom { share_bytes, used_bytes, .. } = room;
+        cx.out.fair_queue_bytes = fair_queue_bytes(room);
         cx.out.cache.bytes_max = share_bytes / 16 / cx.settings.workers;
         let floor = share_bytes / 8 / cx.settings.workers;
         let has_its_part = usage.fixed_bytes > share_bytes / 2 / cx.settings.workers;
@@ -92,7 +107,7 @@ impl Allowance {
         self.next_at = (usage.queue_bytes > floor)
             .then(|| self.next_at.filter(|at| cx.now < *at).unwrap_or(cx.now.plus(IDLE_PAUSE)));
         // A queued byte can cost another in its record, and other workers use the same room.
-        let limit = share_bytes / 8 * 7;
+        let limit = queues_bytes_max(room);
         // A new body weighs in many hubs at once, and must not cost other queues many times its size.
         self.queue_bytes += usage.body_bytes.saturating_sub(std::mem::replace(&mut self.body_bytes, usage.body_bytes));
         if used_bytes <= limit {

@@ -6,7 +6,7 @@
 mod stub;
 
 use broky_mqtt::codec::decode_connect;
-use broky_mqtt::{Action, Note};
+use broky_mqtt::{Action, Loss, Note, Selection};
 
 use self::stub::{Anyone, World, end, play, run};
 
@@ -52,27 +52,172 @@ fn only_a_full_node_limits_withheld_pubrels_to_the_window() {
     }
 }
 
+/// Clients with a Receive Maximum of 1.
+const TAKES_ONE: &[u8] = b"\x10\x11\0\x04MQTT\x05\x02\0\0\x03\x21\0\x01\0\x01a";
+const STAYS_AND_TAKES_ONE: &[u8] = b"\x10\x16\0\x04MQTT\x05\x00\0\0\x08\x11\0\0\0\x64\x21\0\x01\0\x01a";
+const SUBSCRIBE_TO_ALL: &[u8] = b"\x82\x07\0\x01\0\0\x01+\x01";
+const THREE_SECONDS: &[u8] = &[8, 1, 8, 1, 8, 1];
+const FAILOVER: &[u8] = &[12, 0, 8, 1];
+/// The first bytes of a PUBLISH with QoS 1.
+const LIVE: u8 = 0x32;
+const RETAINED: u8 = 0x33;
+
+/// A PUBLISH of about 500 bytes, whose topic and packet id follow from its number. The stub delivers values by their topics.
+fn numbered(first: u8, number: u8) -> Vec<u8> {
+    [&[first, 0xf7, 0x03, 0, 2, b't', b'A' + number, 0, number, 0][..], &[number; 496]].concat()
+}
+
+/// The numbers of such packets in the bytes that a client has received.
+fn numbers_in(received: &[u8]) -> Vec<u8> {
+    let heads = received.windows(7).filter(|head| head[1..6] == [0xf7, 0x03, 0, 2, b't']);
+    heads.map(|head| head[6] - b'A').collect()
+}
+
+fn publish_numbered(world: &mut World, first: u8, count: u8) {
+    (1..=count).for_each(|number| run(world, &sends(&[&numbered(first, number)])));
+}
+
+fn acknowledge(world: &mut World, count: u8) {
+    (1..=count).for_each(|id| run(world, &sends(&[&[0x40, 2, 0, id]])));
+}
+
+/// A client that has subscribed to 40 values, and has not acknowledged the first one.
+fn stalled_in_values(connect: &[u8]) -> World {
+    let mut world = World::new(b"");
+    run(&mut world, &sends(&[connect]));
+    publish_numbered(&mut world, RETAINED, 40);
+    run(&mut world, &sends(&[SUBSCRIBE_TO_ALL]));
+    assert!(world.broker.stats().heap_bytes > 20_000);
+    world
+}
+
+/// Fills the memory, and returns the numbers of the values that the client then has received.
+fn values_after_full_memory(mut world: World) -> Vec<u8> {
+    world.node.used_bytes = 1 << 30;
+    run(&mut world, THREE_SECONDS);
+    assert!(world.broker.stats().heap_bytes < 15_000, "{:?}", world.broker.stats());
+    acknowledge(&mut world, 41);
+    assert!(world.broker.stats().lost_messages.iter().all(|count| *count == 0), "{:?}", world.broker.stats());
+    numbers_in(&end(world)[0])
+}
+
 #[test]
 fn full_memory_costs_a_slow_client_no_retained_value() {
-    let takes_one = b"\x10\x11\0\x04MQTT\x05\x02\0\0\x03\x21\0\x01\0\x01a";
-    let stays_and_takes_one = b"\x10\x16\0\x04MQTT\x05\x00\0\0\x08\x11\0\0\0\x64\x21\0\x01\0\x01a";
-    // The stub delivers its values in the order of their keys.
-    let value = |first: u8, number: u8| {
-        [&[first, 0xf7, 0x03, 0, 2, b't', b'A' + number, 0, number, 0][..], &[number; 496]].concat()
-    };
-    for connect in [&takes_one[..], stays_and_takes_one] {
+    for connect in [TAKES_ONE, STAYS_AND_TAKES_ONE] {
+        assert_eq!(values_after_full_memory(stalled_in_values(connect)), Vec::from_iter(1..=40));
+    }
+}
+
+#[test]
+fn full_memory_after_a_failover_costs_no_retained_value() {
+    let mut world = stalled_in_values(STAYS_AND_TAKES_ONE);
+    run(&mut world, FAILOVER);
+    let first_twice: Vec<u8> = [1].into_iter().chain(1..=40).collect();
+    assert_eq!(values_after_full_memory(world), first_twice);
+}
+
+#[test]
+fn full_memory_after_a_second_subscribe_costs_no_retained_value() {
+    for connect in [TAKES_ONE, STAYS_AND_TAKES_ONE] {
+        let mut world = stalled_in_values(connect);
+        let asks_for_no_values = b"\x82\x07\0\x02\0\0\x01+\x21";
+        run(&mut world, &[&*sends(&[asks_for_no_values]), &[8, 6]].concat());
+        let first_twice: Vec<u8> = [1].into_iter().chain(1..=40).collect();
+        assert_eq!(values_after_full_memory(world), first_twice);
+    }
+}
+
+#[test]
+fn full_memory_after_an_unsubscribe_costs_the_other_filters_no_retained_value() {
+    for connect in [TAKES_ONE, STAYS_AND_TAKES_ONE] {
         let mut world = World::new(b"");
         run(&mut world, &sends(&[connect]));
-        (1..=40).for_each(|number| run(&mut world, &sends(&[&value(0x33, number)])));
-        run(&mut world, &sends(&[b"\x82\x07\0\x01\0\0\x01+\x01"]));
-        assert!(world.broker.stats().heap_bytes > 20_000);
-        world.node.used_bytes = 1 << 30;
-        run(&mut world, &[8, 1, 8, 1, 8, 1]);
-        assert!(world.broker.stats().heap_bytes < 15_000, "{:?}", world.broker.stats());
-        (1..=40).for_each(|id| run(&mut world, &sends(&[&[0x40, 2, 0, id]])));
-        let expected: Vec<u8> = (2..=40).flat_map(|number| value(0x33, number)).collect();
-        assert!(world.broker.stats().lost_messages.iter().all(|count| *count == 0), "{:?}", world.broker.stats());
-        assert!(end(world)[0].ends_with(&expected));
+        publish_numbered(&mut world, RETAINED, 40);
+        run(&mut world, &sends(&[b"\x82\x0b\0\x01\0\0\x01+\x01\0\x01u\x01", b"\xa2\x06\0\x02\0\0\x01u"]));
+        run(&mut world, &[8, 6]);
+        assert_eq!(values_after_full_memory(world), Vec::from_iter(1..=40));
+    }
+}
+
+#[test]
+fn unsubscribe_waits_for_the_values_of_a_slow_client() {
+    let mut world = stalled_in_values(TAKES_ONE);
+    run(&mut world, &sends(&[b"\xa2\x06\0\x02\0\0\x01+"]));
+    for id in 1..=40 {
+        run(&mut world, &[&[8, 1], &*sends(&[&[0x40, 2, 0, id]])].concat());
+    }
+    let [received, ..] = end(world);
+    assert_eq!(numbers_in(&received), Vec::from_iter(1..=40));
+    assert!(received.ends_with(b"\xb0\x04\0\x02\0\0"));
+}
+
+#[test]
+fn value_that_an_offline_session_has_missed_keeps_its_place_in_its_topic() {
+    let other = |packet: &[u8]| [&[1, packet.len().try_into().unwrap()], packet].concat();
+    let mut world = stalled_in_values(STAYS_AND_TAKES_ONE);
+    world.node.used_bytes = 1 << 30;
+    run(&mut world, &[THREE_SECONDS, &[4, 0]].concat());
+    world.node.used_bytes = 0;
+    run(&mut world, &other(b"\x10\x0d\0\x04MQTT\x04\x02\0\0\0\x01b"));
+    for packet in [&b"\x32\x0a\0\x01z\0\x01<one>"[..], b"\x31\x08\0\x01z<two>", b"\x32\x0a\0\x01z\0\x02<end>"] {
+        run(&mut world, &other(packet));
+    }
+    run(&mut world, &sends(&[STAYS_AND_TAKES_ONE]));
+    acknowledge(&mut world, 41);
+    // The value has no record, and must not make the next host skip the newer message.
+    run(&mut world, FAILOVER);
+    let [received, ..] = end(world);
+    let payloads: Vec<_> = received.windows(5).filter(|it| it[0] == b'<' && it[4] == b'>').collect();
+    assert_eq!(payloads, [b"<one>", b"<two>", b"<end>"]);
+}
+
+/// A client without a limit of its own, for which 40 messages wait. They take half of the room for queues.
+fn stalled_in_burst(connect: &[u8], used_bytes: usize) -> World {
+    let mut world = World::with_queue_max(b"", usize::MAX);
+    world.node.used_bytes = used_bytes;
+    run(&mut world, &sends(&[connect, SUBSCRIBE_TO_ALL]));
+    publish_numbered(&mut world, LIVE, 41);
+    world
+}
+
+/// Checks that the queue is at its assured size, and has lost only its oldest messages, each with a count.
+fn check_shortened(mut world: World) {
+    let [session] = &world.broker.sessions(0, &Selection::default())[..] else { panic!("one session") };
+    let queued = u8::try_from(session.queued_messages).unwrap();
+    assert!((8..=11).contains(&queued), "{session:?}");
+    assert_eq!(world.broker.stats().lost_messages[Loss::MemoryFull as usize], u64::from(40 - queued));
+    acknowledge(&mut world, 41);
+    let newest: Vec<u8> = [1].into_iter().chain(42 - queued..=41).collect();
+    assert_eq!(numbers_in(&end(world)[0]), newest);
+}
+
+/// Queues may fill 56 KiB of the stub's room, so this leaves a little for other sessions.
+const MOST_OF_THE_ROOM: usize = 54 << 10;
+
+#[test]
+fn long_queue_loses_nothing_while_the_node_has_room() {
+    for connect in [TAKES_ONE, STAYS_AND_TAKES_ONE] {
+        let mut world = stalled_in_burst(connect, 32 << 10);
+        run(&mut world, THREE_SECONDS);
+        acknowledge(&mut world, 41);
+        assert_eq!(numbers_in(&end(world)[0]), Vec::from_iter(1..=41));
+    }
+}
+
+#[test]
+fn long_queue_leaves_the_last_room_to_others() {
+    for connect in [TAKES_ONE, STAYS_AND_TAKES_ONE] {
+        check_shortened(stalled_in_burst(connect, MOST_OF_THE_ROOM));
+    }
+}
+
+#[test]
+fn idle_long_queue_returns_room_when_others_need_it() {
+    for connect in [TAKES_ONE, STAYS_AND_TAKES_ONE] {
+        let mut world = stalled_in_burst(connect, 0);
+        world.node.used_bytes = MOST_OF_THE_ROOM;
+        run(&mut world, THREE_SECONDS);
+        check_shortened(world);
     }
 }
 

@@ -64,6 +64,11 @@ impl Filters {
         self.all.iter().skip(first).map(|(_, filter)| filter).take_while(move |filter| filter.text.starts_with(prefix))
     }
 
+    /// Call this when the retained values make progress.
+    pub(super) fn prolong_wait(&mut self, now: Timestamp) {
+        self.waits_until = self.waits_until.map(|_| now.plus(VALUES_WAIT));
+    }
+
     /// Whether a change would cancel the retained values of an earlier SUBSCRIBE (3.3.1-9, 3.8.4-4).
     fn would_cancel_values(&self, change: &Change) -> bool {
         let lacks_values =
@@ -196,6 +201,10 @@ impl MqttSession {
 
     pub(super) fn remove_filter(&mut self, cx: &mut Context<'_>, hub: &mut Common, text: &str) -> Reason {
         let Ok(at) = self.filters.search(text) else { return Reason::NO_SUBSCRIPTION };
+        if self.filters.all.get(at).is_some_and(|(_, filter)| filter.lacks_values) {
+            // The lookup fetches only those of the remaining filters again.
+            self.return_values(cx, hub);
+        }
         hub.changes.remove(Kind::Filter, self.filters.all.remove(at).0);
         self.filters.bytes -= cost_max(text);
         hub.fixed_bytes -= cost(text);

@@ -3,7 +3,7 @@
 //! The session fetches a page only when it has sent the last one, so no limit of a queue drops a value. But an open
 //! subscription holds memory, and streams to other nodes. So a worker has only a few places for *long* lookups, which go
 //! beyond their first page. A lookup without a place is *parked*: it closes, and later skips the values that it has had.
-//! Full memory parks a lookup too, also after its last page. It drops values only after a failover or a change of their filters.
+//! Full memory parks a lookup too, also after its last page.
 
 use std::time::Duration;
 
@@ -40,6 +40,8 @@ pub(super) enum Lookup {
     /// Waits until the client can take further values, and the worker has a place.
     Parked,
     Open(Box<Reading>),
+    /// Has read all values of these filters, and waits until the session has sent them.
+    Complete(Vec<Number>),
 }
 
 pub(super) struct Reading {
@@ -108,6 +110,14 @@ impl MqttSession {
                 hub.asking.push_back(self.key);
             }
             Lookup::Parked if has_sent_all => return self.resume_lookup(cx, hub),
+            Lookup::Complete(filters) if has_sent_all => {
+                let filters = std::mem::take(filters);
+                self.lookup = None;
+                self.finish_values(hub, &filters);
+                self.ask_for_values(hub);
+                // Live messages and changes have waited for the values, and need a further step.
+                hub.ready.push(self.key);
+            }
             Lookup::Open(reading) => {
                 let waited = cx.now.since(reading.read_at?);
                 if has_sent_all || reading.first_bytes.is_some() {
@@ -120,7 +130,7 @@ impl MqttSession {
                     self.lookup = Some(Lookup::Parked);
                 }
             }
-            Lookup::Paused(_) | Lookup::Parked | Lookup::Waiting => {}
+            Lookup::Paused(_) | Lookup::Parked | Lookup::Waiting | Lookup::Complete(_) => {}
         }
         None
     }
@@ -157,10 +167,10 @@ impl MqttSession {
     ) {
         let numbers = match &self.lookup {
             Some(Lookup::Open(reading)) if reading.ticket == ticket => reading.filters.clone(),
-            Some(Lookup::Open(_) | Lookup::Waiting | Lookup::Paused(_) | Lookup::Parked) | None => return,
+            Some(Lookup::Open(_) | Lookup::Waiting | Lookup::Paused(_) | Lookup::Parked | Lookup::Complete(_))
+            | None => return,
         };
         self.wake(hub);
-        self.filters.waits_until.take_if(|_| frame.is_ok());
         let scanned: Scanned<'_, Delivery> = match scan(frame) {
             Ok(scanned) => scanned,
             Err(refusal) => {
@@ -169,15 +179,15 @@ impl MqttSession {
                 return cx.note(Note::Retries(refusal));
             }
         };
+        self.filters.prolong_wait(cx.now);
         if !scanned.messages.is_empty() {
             self.enqueue_values(cx, hub, &numbers, &scanned);
         }
         if !scanned.rest.has_latest {
             return self.count_frame(cx, hub, scanned.messages.iter().map(|(stored, _)| stored.len()).sum());
         }
-        self.set_lacks_values(hub, &numbers, false);
         self.close_lookup(cx, hub);
-        self.ask_for_values(hub);
+        self.lookup = Some(Lookup::Complete(numbers));
     }
 
     /// After its first page, the lookup takes a place, or is parked.

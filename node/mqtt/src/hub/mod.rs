@@ -433,7 +433,13 @@ impl Hub {
         }
     }
 
-    /// Drops a message of a session, and returns the size of its remaining ones. `None` when it has only notices.
+    pub(crate) fn shorten_long_queues(&mut self, cx: &mut Context<'_>) {
+        for session in self.sessions.values_mut() {
+            session.shorten_queue(cx, &mut self.common, cx.out.fair_queue_bytes, Loss::MemoryFull);
+        }
+    }
+
+    /// Drops a message of a session, and returns the size of its remaining ones. `None` when it can drop none.
     pub(crate) fn shed(&mut self, cx: &mut Context<'_>, key: SessionKey) -> Option<usize> {
         let session = &mut self.sessions[key];
         let before = session.bytes();

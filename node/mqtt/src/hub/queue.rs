@@ -100,21 +100,19 @@ fn body_bytes(message: &Message) -> usize {
 
 impl Queue {
     pub(super) fn push(&mut self, pool: &Pool, entry: Entry) {
+        self.insert(pool, self.entries.len(), entry);
+    }
+
+    pub(super) fn insert(&mut self, pool: &Pool, index: usize, entry: Entry) {
         self.bytes += pool.cost(&entry);
         if let Some(at) = pool.of(&entry).message.expires_ns {
             self.expires_ns = Some(self.expires_ns.map_or(at, |known| known.min(at)));
         }
-        self.entries.push_back(entry);
+        self.entries.insert(index, entry);
     }
 
     pub(super) fn pop(&mut self, pool: &Pool) -> Option<Entry> {
         let entry = self.entries.pop_front()?;
-        self.bytes -= pool.cost(&entry);
-        Some(entry)
-    }
-
-    pub(super) fn pop_first(&mut self, pool: &Pool, is_meant: impl Fn(&Entry) -> bool) -> Option<Entry> {
-        let entry = self.entries.remove(self.entries.iter().position(is_meant)?)?;
         self.bytes -= pool.cost(&entry);
         Some(entry)
     }

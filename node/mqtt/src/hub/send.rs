@@ -144,6 +144,9 @@ impl MqttSession {
         };
         let Some(entry) = self.lane(lane).pop(&hub.pool) else { unreachable!("the lane had a first entry") };
         to.has_noticed &= lane == Lane::Values;
+        if lane == Lane::Values {
+            self.filters.prolong_wait(cx.now);
+        }
         match found {
             Ok(message) if entry.header.is_acknowledged() => {
                 let flight = self.next_flight(entry.header.qos);

@@ -112,17 +112,28 @@ impl MqttSession {
 
     pub(super) fn enqueue(&mut self, cx: &mut Context<'_>, hub: &mut Common, message: Key<'m'>, header: Header) {
         let entry = hub.pool.entry(message, header);
-        let bytes_max = cx.settings.queue_bytes_max.saturating_sub(hub.pool.cost(&entry));
-        if self.live.bytes > bytes_max {
-            self.send(cx, hub);
-            self.drop_expired(cx, hub);
+        let (bytes_max, loss) = match cx.settings.queue_bytes_max <= cx.out.fair_queue_bytes {
+            true => (cx.settings.queue_bytes_max, Loss::QueueFull),
+            false => (cx.out.fair_queue_bytes, Loss::MemoryFull),
+        };
+        self.shorten_queue(cx, hub, bytes_max.saturating_sub(hub.pool.cost(&entry)), loss);
+        self.live.push(&hub.pool, entry);
+        self.wake(hub);
+    }
+
+    /// Sends or drops the oldest live messages beyond a size.
+    pub(super) fn shorten_queue(&mut self, cx: &mut Context<'_>, hub: &mut Common, bytes_max: usize, loss: Loss) {
+        if self.live.bytes <= bytes_max {
+            return;
         }
+        self.send(cx, hub);
+        self.drop_expired(cx, hub);
         while self.live.bytes > bytes_max
             && let Some(oldest) = self.live.pop(&hub.pool)
         {
-            self.drop_entry(cx, hub, oldest, Loss::QueueFull);
+            self.drop_entry(cx, hub, oldest, loss);
         }
-        self.live.push(&hub.pool, entry);
+        self.live.trim();
         self.wake(hub);
     }
 
@@ -141,22 +152,20 @@ impl MqttSession {
     }
 
     /// Returns the unsent values, or drops the oldest message that waits, or else the copies of those in flight.
-    /// Notices stay, because they have the counts.
+    /// Notices stay, because they have the counts. So do the few values that no lookup would fetch again.
     pub(super) fn shed(&mut self, cx: &mut Context<'_>, hub: &mut Common) {
-        if self.can_return_values() && self.return_values(cx, hub) {
+        if self.return_values(cx, hub) {
             return;
         }
         let is_spare = |hub: &Common, entry: &Entry| !hub.pool.of(entry).message.is_notice();
         if let Some(oldest) = self.live.pop(&hub.pool) {
-            self.drop_entry(cx, hub, oldest, Loss::MemoryFull);
-        } else if let Some(oldest) = self.values.pop_first(&hub.pool, |entry| is_spare(hub, entry)) {
             self.drop_entry(cx, hub, oldest, Loss::MemoryFull);
         } else {
             for (flight, entry) in &mut self.flights {
                 flight.is_shed |=
                     entry.as_ref().is_some_and(|it| is_spare(hub, it) && hub.pool.of(it).keeper == Keeper::Record);
             }
-            self.extract(hub, is_spare).into_iter().for_each(|it| self.release(hub, it, SettleKind::Postpone));
+            self.extract_flights(hub, is_spare).into_iter().for_each(|it| self.release(hub, it, SettleKind::Postpone));
         }
         self.live.trim();
         self.wake(hub);
@@ -164,12 +173,16 @@ impl MqttSession {
 
     /// Takes some entries out of the queues and the flights.
     pub(super) fn extract(&mut self, hub: &Common, is_meant: impl Fn(&Common, &Entry) -> bool) -> Vec<Entry> {
-        let in_flight = self.flights.iter_mut().filter_map(|(_, entry)| entry.take_if(|entry| is_meant(hub, entry)));
-        let mut taken: Vec<_> = in_flight.inspect(|entry| self.flight_bytes -= hub.pool.cost(entry)).collect();
+        let mut taken = self.extract_flights(hub, &is_meant);
         for queue in [&mut self.values, &mut self.live] {
             taken.extend(queue.extract(&hub.pool, |entry| is_meant(hub, entry)));
         }
         taken
+    }
+
+    fn extract_flights(&mut self, hub: &Common, is_meant: impl Fn(&Common, &Entry) -> bool) -> Vec<Entry> {
+        let in_flight = self.flights.iter_mut().filter_map(|(_, entry)| entry.take_if(|entry| is_meant(hub, entry)));
+        in_flight.inspect(|entry| self.flight_bytes -= hub.pool.cost(entry)).collect()
     }
 
     /// Ends an entry that the client does not get. A group takes its message back.

@@ -82,6 +82,8 @@ impl Hub {
             restore(record);
         }
         stubs.for_each(restore);
+        // No record has the progress of a lookup, so each begins again.
+        self.sessions.values_mut().for_each(|session| _ = session.drop_unsent_values(&mut self.common));
     }
 
     fn take_owned<T: DeserializeOwned>(

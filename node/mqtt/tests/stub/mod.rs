@@ -105,6 +105,10 @@ pub(crate) fn check_lengths(input: &[u8]) {
 impl World {
     /// `records` is a `PushRequest` with the records that the hosts find.
     pub(crate) fn new(records: &[u8]) -> Self {
+        Self::with_queue_max(records, 2 << 10)
+    }
+
+    pub(crate) fn with_queue_max(records: &[u8], queue_bytes_max: usize) -> Self {
         let mut node = Stub::default();
         node.push(Route::InEpoch { epoch: node.epoch, is_limited: false }, records);
         let mut broker = Broker::new(Settings {
@@ -113,7 +117,7 @@ impl World {
             me: ME,
             workers: 1,
             packet_bytes_max: PACKET_BYTES_MAX,
-            queue_bytes_max: 2 << 10,
+            queue_bytes_max,
             session_expiry_max: Duration::from_secs(200),
             order: Vec::new(),
         });
