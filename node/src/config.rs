@@ -103,8 +103,8 @@ pub struct NodeConfig {
     pub shards: Option<NonZeroU16>,
     /// The status warns of a consumer group after this time without members. Default: 7 days.
     pub group_idle: Duration,
-    /// At this size of its queue, an MQTT session loses its oldest messages. Default: 16 MiB. With a higher limit, a few
-    /// sessions can fill the memory of all.
+    /// At this size of its queue, an MQTT session loses its oldest messages. Default: `usize::MAX`, so only the node's room
+    /// limits a queue. With a higher limit, abandoned sessions take more memory from the history.
     pub mqtt_queue_bytes_max: usize,
     /// The longest life of an MQTT session without a connection. Default: 7 days. Abandoned sessions hold memory for this long.
     pub mqtt_session_max: Duration,
@@ -167,7 +167,7 @@ impl NodeConfig {
             shards: None,
             group_idle: Duration::from_secs(7 * 86_400),
             mqtt_listen: None,
-            mqtt_queue_bytes_max: 16 << 20,
+            mqtt_queue_bytes_max: usize::MAX,
             mqtt_session_max: Duration::from_secs(7 * 86_400),
             mqtt_order: Vec::new(),
             publishes_events: true,

@@ -85,9 +85,9 @@ pub struct ServeArgs {
     /// Warn of a consumer group after this time without members: `12h`, `7d`. The group stays.
     #[arg(long, env = "BROKY_GROUP_IDLE", value_name = "TIME", default_value = "7d", value_parser = TIME)]
     pub group_idle: Duration,
-    /// At this size of its queue, an MQTT session loses its oldest messages.
-    #[arg(long, env = "BROKY_MQTT_QUEUE_MAX", value_name = "SIZE", default_value = "16MiB", value_parser = SIZE)]
-    pub mqtt_queue_max: usize,
+    /// At this size of its queue, an MQTT session loses its oldest messages. Default: only when the node lacks room.
+    #[arg(long, env = "BROKY_MQTT_QUEUE_MAX", value_name = "SIZE", value_parser = SIZE)]
+    pub mqtt_queue_max: Option<usize>,
     /// End an MQTT session after at most this time without a connection.
     #[arg(long, env = "BROKY_MQTT_SESSION_MAX", value_name = "TIME", default_value = "7d", value_parser = TIME)]
     pub mqtt_session_max: Duration,

@@ -230,7 +230,7 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     config.dead_after = Duration::from_secs(args.dead_after);
     config.group_idle = args.group_idle;
     config.mqtt_listen = args.mqtt_listen;
-    config.mqtt_queue_bytes_max = args.mqtt_queue_max;
+    config.mqtt_queue_bytes_max = args.mqtt_queue_max.unwrap_or(config.mqtt_queue_bytes_max);
     config.mqtt_session_max = args.mqtt_session_max;
     config.mqtt_order = args.mqtt_order.clone();
     config.memory_bytes =

@@ -86,6 +86,45 @@ def check_offline(binary: str) -> str:
         return f"a queue outlasts {TURNS} times --memory; a full one has {len(numbers)} messages and {dict(losses)}; {peak(node)}"
 
 
+def check_burst(binary: str) -> str:
+    """Subscribers that pause at a node with its default settings."""
+    with Cluster(binary, "--workers", "1", size=1) as cluster:
+        [node] = cluster.nodes
+        payloads = numbered(3000, 10_000)
+        for expiry in (0, 600):
+            client = connect(node, expiry=expiry).subscribe("burst", GAPS)
+            connect(node).publish("burst", *payloads)
+            equal(client.account_for(len(payloads))[1], {}, "the losses")
+            client.disconnect()
+        return "a paused subscriber gets all of 30 MB"
+
+
+def check_greedy(binary: str) -> str:
+    """One session is offered more than the room for queues. Sessions at other workers still find room."""
+    with watched_node(binary) as node:
+        names = [f"modest-{n}" for n in range(3)]
+        for name in ("greedy", *names):
+            connect(node, name, expiry=600).subscribe(name, GAPS).disconnect()
+        publisher = connect(node)
+
+        def has_read(count: int) -> bool:
+            session = sessions(node)["greedy"]
+            return bool(session["queued_messages"] + session["unreported_losses"] == count)
+
+        # The log is small, and would evict the messages of a publisher that runs ahead.
+        payloads = numbered(2000, 10_000)
+        for end in range(100, len(payloads) + 1, 100):
+            publisher.publish("greedy", *payloads[end - 100:end])
+            wait_for("the session's node has read the messages", partial(has_read, end))
+        for name in names:
+            publisher.publish(name, *numbered(60, 10_000))
+        for name in names:
+            equal(resume(node, name).account_for(60)[1], {}, f"the losses of {name}")
+        numbers, losses = resume(node, "greedy").account_for(2000)
+        equal(numbers, list(range(losses["memory_full"], 2000)), "the newest messages")
+        return f"the long queue keeps {len(numbers)} messages, and the short ones all; {peak(node)}"
+
+
 def check_stalled(binary: str) -> str:
     """Clients that never read or never acknowledge. Their messages together exceed the bound of the process."""
     with watched_node(binary) as node:
@@ -203,4 +242,4 @@ def check_crowd(binary: str) -> str:
 
 
 PARTS = {"offline": check_offline, "stalled": check_stalled, "unacknowledged": check_unacknowledged, "values": check_values,
-         "expiry": check_expiry, "crowd": check_crowd}
+         "burst": check_burst, "greedy": check_greedy, "expiry": check_expiry, "crowd": check_crowd}
