@@ -125,8 +125,9 @@ impl World {
         let group = self.groups.all.len();
         let (mut spec, tag) =
             Spec::draw(group, is_idle, &mut self.groups.rng, self.vbuckets, self.options.reject_per_mille);
-        // Every third group must outlast the time after which the others end.
-        spec.idle = (group % 3 != 2).then(|| Duration::from_millis(self.options.group_idle_ms));
+        // Every third group must outlast the time after which the others end. An odd seed has older nodes, which refuse `idle_ms`.
+        let is_temporary = group % 3 != 2 && self.options.seed.is_multiple_of(2);
+        spec.idle = is_temporary.then(|| Duration::from_millis(self.options.group_idle_ms));
         self.checks.groups.add(tag, spec.vbucket, spec.idle);
         self.groups.all.push(spec);
         self.change_group_later(group);
