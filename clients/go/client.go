@@ -29,7 +29,7 @@ const (
 	pauseMax       = 3 * time.Second
 	timeoutDefault = 30 * time.Second
 	timeoutMax     = 100 * time.Second // a queue recognises a repeated request for two minutes
-	producersMax   = 32                // a vbucket remembers 1,024 producers of all clients
+	producersMax   = 32                // each takes memory at the nodes
 	nameBytesMax   = 128
 )
 

@@ -12,7 +12,7 @@ use thiserror::Error;
 
 use crate::data_v1::{Forward, Forwarded};
 use crate::error::Refusal;
-use crate::id::{Epoch, UserId};
+use crate::id::{Epoch, ProducerId, Sequence, UserId};
 use crate::v1::PushRequest;
 use crate::wire::{Push, scan_push};
 
@@ -68,7 +68,9 @@ pub fn encode(part: u64, request: &[u8], push: &Push) -> Bytes {
     let mut epochs: Vec<u64> = push.epochs.iter().map(|epoch| epoch.0).collect();
     let read_epochs =
         if push.is_read { std::mem::replace(&mut epochs, vec![NO_EPOCH; push.entries.len()]) } else { Vec::new() };
-    crate::frame::encode(&Forward { part, push: encoded.freeze(), indices, epochs, user: push.user.0, read_epochs })
+    let (ProducerId(other_producer), Sequence(other_sequence)) = push.other_form.unwrap_or_default();
+    let (push, user) = (encoded.freeze(), push.user.0);
+    crate::frame::encode(&Forward { part, push, indices, epochs, user, read_epochs, other_producer, other_sequence })
 }
 
 /// Decodes a frame from [`encode`]. Returns three values:
@@ -99,6 +101,8 @@ pub fn decode(bytes: Bytes) -> Result<(u64, Bytes, Push), ForwardError> {
     }
     push.epochs = epochs.into_iter().map(Epoch).collect();
     push.user = UserId(forward.user);
+    let other_form = (ProducerId(forward.other_producer), Sequence(forward.other_sequence));
+    push.other_form = Some(other_form).filter(|_| forward.other_producer != 0);
     Ok((forward.part, forward.push, push))
 }
 

@@ -129,7 +129,9 @@ impl Sequence {
     /// The upper half of the sequences that mark a retry key. No count and no clock reaches it.
     const RETRY_KEY_MARK: u64 = 0xf3b5_9e27;
     /// The top byte of the sequences of [`Sequence::of_batch`].
-    const BATCH_MARK: u64 = 0xf2;
+    const BATCH_MARK: u64 = 0xf4;
+    /// The same for [`Sequence::of_older_batch`].
+    const OLDER_BATCH_MARK: u64 = 0xf2;
 
     /// The sequence of a single message whose producer id is the hash of a retry key. A retry has the same fingerprint.
     #[must_use]
@@ -144,18 +146,33 @@ impl Sequence {
         self.0 >> 32 == Self::RETRY_KEY_MARK
     }
 
-    /// The sequence of the first message of a batch with a retry key. From the top, its bits are a mark (8), the number of
-    /// the batch (32), a fingerprint of its content (14), and the index of the message (10).
+    /// The sequence of the first message of a batch with a retry key. From the top, its bits are a mark (8), the low half of
+    /// the batch's number (16), a fingerprint of its content (30), and the index of the message (10).
     #[must_use]
     pub fn of_batch(number: u32, fingerprint: u32) -> Self {
-        Self(Self::BATCH_MARK << 56 | u64::from(number) << 24 | u64::from(fingerprint & 0x3fff) << 10)
+        Self(Self::BATCH_MARK << 56 | u64::from(number & 0xffff) << 40 | u64::from(fingerprint >> 2) << 10)
+    }
+
+    /// The same in 0.7.0, with the whole number, and 14 bits of the fingerprint.
+    #[must_use]
+    pub fn of_older_batch(number: u32, fingerprint: u32) -> Self {
+        Self(Self::OLDER_BATCH_MARK << 56 | u64::from(number) << 24 | u64::from(fingerprint & 0x3fff) << 10)
+    }
+
+    /// Whether this sequence begins like those of batches.
+    #[inline]
+    #[must_use]
+    pub fn has_batch_mark(self) -> bool {
+        matches!(self.0 >> 56, Self::BATCH_MARK | Self::OLDER_BATCH_MARK)
     }
 
     /// Whether this is the sequence of a message in such a batch. The epoch of a batch is its number.
     #[inline]
     #[must_use]
-    pub fn is_of_batch(self, epoch: ProducerEpoch) -> bool {
-        self.0 >> 24 == Self::BATCH_MARK << 32 | u64::from(epoch.0)
+    pub fn is_of_batch(self, ProducerEpoch(number): ProducerEpoch) -> bool {
+        self.0 >> 56 >= Self::OLDER_BATCH_MARK
+            && (self.0 >> 40 == Self::of_batch(number, 0).0 >> 40
+                || self.0 >> 24 == Self::of_older_batch(number, 0).0 >> 24)
     }
 
     /// Whether two sequences are of the batch with this epoch, but of different content.

@@ -36,7 +36,7 @@ pub const NEW_JOBS_MAX: usize = 1_024;
 pub const CRON_JOBS_MAX: usize = 8;
 /// The result of setting a schedule has this many of its next due times.
 pub const NEXT_DUE_MAX: usize = 3;
-/// A group recognises the retry of an enqueue or a cancellation for this long.
+/// Nodes recognise the retry of a push, an enqueue or a cancellation for this long.
 pub const RETRY_SAFE: Duration = Duration::from_secs(120);
 
 impl NewJob {

@@ -25,6 +25,8 @@ pub enum Bug {
     TruncateByHw,
     /// A new leader does not know which messages of each producer are stored. So it stores retries a second time.
     ForgetProducers,
+    /// A replica forgets producers and retry keys within their retry window.
+    ShortRetryWindow,
     /// A process that restarts without its log stays in the ISR.
     KeepIncarnation,
     /// A replica outside the ISR is elected when no member of the ISR lives.
@@ -179,10 +181,11 @@ impl Bug {
     ];
 
     /// Every bug that the simulator of the data plane can plant.
-    pub const ALL: [Self; 57] = [
+    pub const ALL: [Self; 58] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
+        Self::ShortRetryWindow,
         Self::KeepIncarnation,
         Self::ElectUnclean,
         Self::EvictOldestFirst,
@@ -246,6 +249,7 @@ impl Bug {
             Self::AckBeforeIsr => "ack-before-isr",
             Self::TruncateByHw => "truncate-by-hw",
             Self::ForgetProducers => "forget-producers",
+            Self::ShortRetryWindow => "short-retry-window",
             Self::KeepIncarnation => "keep-incarnation",
             Self::ElectUnclean => "elect-unclean",
             Self::EvictOldestFirst => "evict-oldest-first",

@@ -19,11 +19,8 @@
 //!
 //! Pushes with a retry key are no producers. [`RetryKeys`] remembers them.
 //!
-//! Limits:
-//! - At most [`PRODUCERS_MAX`] producers. The least recently used one is evicted first, also when the caller needs
-//!   memory ([`Dedup::forget_oldest`]).
-//! - At most [`RUNS_MAX`] runs per producer, plus the uncommitted ones. The number of uncommitted runs is limited by
-//!   the number of blocks that wait for a commit.
+//! A replica keeps each producer and each key for the [retry window](crate::window). The caller decides when older ones go
+//! ([`Dedup::forget_old_keys`]), and rejects new ones when it has no room.
 //!
 //! For a sequence below all known runs, the first matching rule gives the verdict:
 //! - If the replica has dropped older runs of this producer, the message counts as a duplicate.
@@ -31,18 +28,19 @@
 //!   producer, and added it again later.
 //! - Otherwise the verdict is [`Verdict::TooLow`].
 
-use std::collections::VecDeque;
+use std::ops::Range;
 
-use broky_proto::id::{Numbered, Offset, ProducerId, Sequence};
+use broky_proto::id::{Numbered, Offset, ProducerId};
 
 use crate::order::ProducerOrder;
+use crate::producer::{Producer, ProducerState, SequenceRun};
 use crate::producer_map::ProducerMap;
-use crate::retry_keys::RetryKeys;
+use crate::retry_keys::{RetryKey, RetryKeys};
+use crate::strangers::Strangers;
+use crate::window::Window;
 
-/// The greatest number of producers that are remembered per vbucket.
-pub(crate) const PRODUCERS_MAX: usize = 1024;
-/// A replica remembers at most this many ranges of committed sequences ([`SequenceRun`]) per producer.
-const RUNS_MAX: usize = 8;
+/// The end of a [`DedupPart`] that has all remaining entries.
+const NO_END: Offset = Offset(u64::MAX);
 
 /// Whether a message is new.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -65,80 +63,43 @@ pub enum Verdict {
     Forgotten,
 }
 
-/// Messages of one producer with consecutive sequence numbers and consecutive offsets.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct SequenceRun {
-    /// Sequence of the first message.
-    pub first: Sequence,
-    /// Number of messages, at least one.
-    pub count: u64,
-    /// Offset of the first message.
-    pub offset: Offset,
+/// The producers and keys whose latest messages lie in a range of offsets. A leader copies its state to a follower in such parts.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct DedupPart {
+    /// The producers, by their latest message.
+    pub producers: Vec<ProducerState>,
+    /// The retry keys, by their offset.
+    pub keys: Vec<RetryKey>,
+    /// Whether the replica has ever dropped a producer.
+    pub has_forgotten: bool,
+    /// The ends of the log at the latest steps of the retry window, newest first.
+    pub marks: Vec<Offset>,
 }
 
-impl SequenceRun {
-    #[inline]
-    fn end(&self) -> Sequence {
-        self.first.plus(self.count)
-    }
-
-    #[inline]
-    fn offset_end(&self) -> Offset {
-        self.offset.plus(self.count)
-    }
-}
-
-/// The sequence numbers that a vbucket has stored from one producer. With this state, a follower that becomes the
-/// leader recognises the producer's retries.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ProducerState {
-    /// The producer's id.
-    pub id: ProducerId,
-    /// The highest stored sequence. Zero when no message is stored.
-    pub last: Sequence,
-    /// The latest stored messages, as runs of consecutive sequence numbers, oldest first.
-    pub runs: Vec<SequenceRun>,
-    /// Whether the replica has dropped the oldest entries of `runs` to save memory.
-    pub has_dropped: bool,
-    /// When the producer was last active, as a log offset. The producer with the lowest value is evicted first.
-    ///
-    /// This is the offset of its latest stored message. For a producer with only rejected messages, it is the log end
-    /// at the first rejection.
-    pub used: Offset,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug)]
-struct Producer {
-    last: Sequence,
-    order: ProducerOrder,
-    runs: VecDeque<SequenceRun>,
-    /// Whether the replica has dropped the oldest entries of `runs` to save memory.
-    has_dropped: bool,
-    /// Offset of the producer's latest stored message ([`ProducerState::used`]). The producer with the lowest value is
-    /// evicted first.
-    used: Offset,
+/// The memory of a vbucket's deduplication state, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct DedupBytes {
+    /// The producers with stored messages.
+    pub producers: usize,
+    /// The retry keys.
+    pub keys: usize,
+    /// The producers with only rejected messages. Their number is limited.
+    pub strangers: usize,
 }
 
 /// The producers of one vbucket, each with the sequence numbers of its stored messages.
-#[derive(Clone, PartialEq, Default, Debug)]
-pub struct Dedup {
-    producers: ProducerMap<Producer>,
-    /// Whether the state of any producer was ever dropped ([`Dedup::has_forgotten`]). When a follower copies the
-    /// leader's producers, [`Dedup::restore`] also copies this flag.
-    has_forgotten: bool,
-    retry_keys: RetryKeys,
-    oldest: Oldest,
-}
-
-/// The next producers to evict, the least recently used one last. An entry is void when its producer has been used since.
 #[derive(Clone, Default, Debug)]
-struct Oldest(Vec<(Offset, ProducerId)>);
-
-/// The list only saves searches, so it distinguishes no replicas.
-impl PartialEq for Oldest {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
+pub struct Dedup {
+    producers: ProducerMap,
+    /// How often a leader has sent its state. Each time ends the waits for rejected messages, because that leader has decided them.
+    syncs: u32,
+    /// Whether the state of any producer was ever dropped, here or at a leader.
+    has_forgotten: bool,
+    strangers: Strangers,
+    retry_keys: RetryKeys,
+    window: Window,
+    /// The replica knows the producers and keys of the messages below this offset. A follower gets old messages without them.
+    known_end: Offset,
 }
 
 impl Dedup {
@@ -146,40 +107,38 @@ impl Dedup {
     #[inline]
     #[must_use]
     pub fn check(&self, message: Numbered) -> Verdict {
-        let Some(known) = self.producers.get(message.producer).filter(|_| !message.sequence.is_retry_key()) else {
-            return self.check_key(message);
+        if message.sequence.is_retry_key() {
+            return match self.retry_keys.find(message.producer) {
+                Some(key) if key.sequence == message.sequence => Verdict::Duplicate(Some(key.offset)),
+                Some(_) => Verdict::TooLow,
+                None => Verdict::New,
+            };
+        }
+        let order = match self.producers.get(message.producer) {
+            Some(known) if message.sequence.contradicts(known.last, message.epoch) => return Verdict::TooLow,
+            Some(known) if message.sequence <= known.last => return known.find(message.sequence, self.has_forgotten),
+            Some(known) if known.syncs == self.syncs => known.order,
+            Some(_) => ProducerOrder::default(),
+            None => self.strangers.order_of(message.producer),
         };
-        if message.sequence.contradicts(known.last, message.epoch) {
-            return Verdict::TooLow;
-        }
-        if message.sequence <= known.last {
-            return known.find(message.sequence, self.has_forgotten);
-        }
-        if known.order.admits(message.epoch, message.sequence) { Verdict::New } else { Verdict::OutOfSequence }
+        if order.admits(message.epoch, message.sequence) { Verdict::New } else { Verdict::OutOfSequence }
     }
 
-    /// The verdict for a retry key, or for an unknown producer.
-    ///
-    /// Until an upgrade has ended, nodes send an `Idempotency-Key` as sequence 1 of a producer. Its retry can have the other form.
-    ///
-    /// The key of a signed token's subject has two forms too. Their ids differ by the bits of the producer epoch.
-    fn check_key(&self, message: Numbered) -> Verdict {
-        const OLDER_FORM: Sequence = Sequence(1);
-        if message.sequence.is_retry_key()
-            && message.epoch.0 != 0
-            && let Some((sequence, offset)) =
-                self.retry_keys.find(ProducerId(message.producer.0 ^ u64::from(message.epoch.0)))
-            && sequence == message.sequence
-        {
-            return Verdict::Duplicate(Some(offset));
+    /// Whether storing this message would add a producer or a key.
+    #[must_use]
+    pub fn is_unknown(&self, message: Numbered) -> bool {
+        match message.sequence.is_retry_key() {
+            true => self.retry_keys.find(message.producer).is_none(),
+            false => self.producers.get(message.producer).is_none(),
         }
-        match (self.retry_keys.find(message.producer), self.producers.get(message.producer)) {
-            (Some((sequence, offset)), _) if [sequence, OLDER_FORM].contains(&message.sequence) => {
-                Verdict::Duplicate(Some(offset))
-            }
-            (Some(_), _) => Verdict::TooLow,
-            (None, Some(known)) if known.last == OLDER_FORM => known.find(OLDER_FORM, self.has_forgotten),
-            (None, _) => Verdict::New,
+    }
+
+    /// Whether the key of this message is stored, or its producer has stored this sequence or a higher one.
+    #[must_use]
+    pub fn has_reached(&self, message: Numbered) -> bool {
+        match message.sequence.is_retry_key() {
+            true => !self.is_unknown(message),
+            false => self.producers.get(message.producer).is_some_and(|known| known.last >= message.sequence),
         }
     }
 
@@ -189,47 +148,51 @@ impl Dedup {
     /// - The producer epoch has risen. Or it has not changed, and no rejected message of the producer awaits its retry.
     #[inline(always)]
     pub fn store_if_new(&mut self, message: Numbered, count: u64, offset: Offset, committed: Offset) -> bool {
-        match self.producers.get_mut(message.producer).filter(|_| !message.sequence.is_retry_key()) {
-            Some(known) if message.sequence.contradicts(known.last, message.epoch) => return false,
-            Some(known) if known.order.is_in_order(message.epoch) && message.sequence > known.last => {
-                known.note_run(SequenceRun { first: message.sequence, count, offset }, committed);
+        let Numbered { producer, epoch, sequence } = message;
+        let syncs = self.syncs;
+        let store = |known: &mut Producer| {
+            if sequence <= known.last || sequence.contradicts(known.last, epoch) || known.syncs != syncs {
+                return false;
             }
-            Some(known) if known.order.is_before(message.epoch) && message.sequence > known.last => {
-                known.note_run(SequenceRun { first: message.sequence, count, offset }, committed);
-                known.order.pass(message.epoch, known.last);
+            let is_in_order = known.order.is_in_order(epoch);
+            if !is_in_order && !known.order.is_before(epoch) {
+                return false;
             }
-            Some(_) => return false,
-            None => {
-                if self.check_key(message) != Verdict::New {
-                    return false;
-                }
-                self.stored(message, count, offset, committed);
+            known.note_run(SequenceRun { first: sequence, count, offset }, committed);
+            if !is_in_order {
+                known.order.pass(epoch, known.last);
             }
+            true
+        };
+        if !sequence.is_retry_key()
+            && let Some(is_stored) = self.producers.change(producer, store)
+        {
+            return is_stored;
         }
-        true
+        let is_new = !self.strangers.has(producer) && self.check(message) == Verdict::New;
+        if is_new {
+            self.stored(message, count, offset, committed);
+        }
+        is_new
     }
 
-    /// Records that `count` messages, starting with `message`, were stored from `offset` on. `committed` is the high
+    /// Records that `count` new messages, starting with `message`, were stored from `offset` on. `committed` is the high
     /// watermark.
     pub fn stored(&mut self, message: Numbered, count: u64, offset: Offset, committed: Offset) {
-        if message.sequence.is_retry_key() {
-            return self.retry_keys.add(message.producer, message.sequence, offset);
+        let Numbered { producer, epoch, sequence } = message;
+        if sequence.is_retry_key() {
+            return self.retry_keys.add(RetryKey { offset, id: producer, sequence });
         }
-        self.update(message.producer, offset, |known| {
-            known.note_run(SequenceRun { first: message.sequence, count, offset }, committed);
-            known.order.pass(message.epoch, known.last);
-        });
+        let run = SequenceRun { first: sequence, count, offset };
+        self.note_run(producer, run, committed, |known| known.order.pass(epoch, known.last));
     }
 
     /// Records messages that the leader stored and sent to this replica, as [`Dedup::stored`] does at the leader.
     pub fn replicated(&mut self, producer: ProducerId, run: SequenceRun, committed: Offset) {
         if run.first.is_retry_key() {
-            self.retry_keys.add(producer, run.first, run.offset);
+            self.retry_keys.replace(RetryKey { offset: run.offset, id: producer, sequence: run.first });
         } else if run.count > 0 {
-            self.update(producer, run.offset, |known| {
-                known.note_run(run, committed);
-                known.order.pass_unseen(known.last);
-            });
+            self.note_run(producer, run, committed, |known| known.order.pass_unseen(known.last));
         }
     }
 
@@ -238,8 +201,12 @@ impl Dedup {
     /// If the leader has rejected `message` before, it has been rejecting the producer's later messages too, to wait
     /// for this retry. This call ends the wait for `message`.
     pub fn came_again(&mut self, message: Numbered) {
-        if let Some(known) = self.producers.get_mut(message.producer) {
-            known.order.pass(message.epoch, message.sequence);
+        let Numbered { producer, epoch, sequence } = message;
+        if !sequence.is_retry_key()
+            && !self.update(producer, |known| known.order.pass(epoch, sequence))
+            && self.strangers.has(producer)
+        {
+            self.strangers.renew(producer).pass(epoch, sequence);
         }
     }
 
@@ -248,234 +215,193 @@ impl Dedup {
     ///
     /// This applies even if the log already holds the message, from an attempt at the previous leader. `refused`
     /// ignores such a message.
-    pub fn refused_before(&mut self, message: Numbered, log_end: Offset) {
-        if message.sequence.is_retry_key() {
-            return;
+    pub fn refused_before(&mut self, message: Numbered) {
+        let Numbered { producer, epoch, sequence } = message;
+        if !sequence.is_retry_key() && !self.update(producer, |known| known.order.refuse(epoch, sequence)) {
+            self.strangers.renew(producer).refuse(epoch, sequence);
         }
-        self.update(message.producer, log_end, |known| known.order.refuse(message.epoch, message.sequence));
     }
 
     /// Records that the leader has rejected a message, which the producer may retry. Later messages of the producer are
     /// rejected until the retry arrives.
-    pub fn refused(&mut self, message: Numbered, log_end: Offset) {
-        if message.sequence.is_retry_key() {
-            return;
+    pub fn refused(&mut self, message: Numbered) {
+        if !self.has_reached(message) {
+            self.refused_before(message);
         }
-        self.update(message.producer, log_end, |known| {
-            if message.sequence > known.last {
-                known.order.refuse(message.epoch, message.sequence);
-            }
-        });
     }
 
     /// Forgets all messages from offset `log_end` on, because the log was truncated there.
     pub fn truncate(&mut self, log_end: Offset) {
-        self.oldest = Oldest::default();
-        self.retry_keys.truncate(log_end);
-        let before = self.producers.len();
-        self.producers.retain(|known| known.truncate(log_end));
-        self.has_forgotten |= self.producers.len() < before;
+        self.window.truncate(log_end);
+        self.retry_keys.0.take_from(log_end);
+        for (id, mut known) in self.producers.take_from(log_end) {
+            match known.truncate(log_end) {
+                true => self.producers.insert(id, known),
+                false => self.has_forgotten = true,
+            }
+        }
     }
 
     /// Records that the messages from offset `from` on now have the offsets from `to` on.
     pub(crate) fn move_from(&mut self, from: Offset, to: Offset) {
-        self.oldest = Oldest::default();
+        self.window.truncate(from);
         self.retry_keys.move_from(from, to);
-        self.producers.retain(|known| {
+        for (id, mut known) in self.producers.take_from(from) {
             known.move_from(from, to);
-            true
-        });
+            self.producers.insert(id, known);
+        }
     }
 
-    /// The state of all producers, by id ascending.
-    #[must_use]
-    pub fn snapshot(&self) -> Vec<ProducerState> {
-        let state = |(id, known): (&ProducerId, &Producer)| ProducerState {
-            id: *id,
-            last: known.last,
-            runs: known.runs.iter().copied().collect(),
-            has_dropped: known.has_dropped,
-            used: known.used,
-        };
-        let mut all: Vec<ProducerState> = self.producers.iter().map(state).collect();
-        all.sort_unstable_by_key(|known| known.id);
-        all
-    }
-
-    /// Whether this replica has ever dropped a producer. That happens by eviction, or when a log truncation removes all
-    /// known messages of the producer.
-    #[must_use]
-    pub fn has_forgotten(&self) -> bool {
-        self.has_forgotten
-    }
-
-    /// Replaces the known producers by those of another replica. If there are more than [`PRODUCERS_MAX`], the most
-    /// recently used ones stay.
-    pub fn restore(&mut self, mut states: Vec<ProducerState>, has_forgotten: bool) {
-        self.oldest = Oldest::default();
-        self.has_forgotten = has_forgotten || states.len() > PRODUCERS_MAX;
-        states.sort_unstable_by_key(|known| std::cmp::Reverse((known.used, known.id)));
-        states.truncate(PRODUCERS_MAX);
-        let producer = |known: ProducerState| {
-            let ProducerState { id, last, runs, has_dropped, used } = known;
-            (id, Producer { last, order: ProducerOrder::default(), runs: runs.into(), has_dropped, used })
-        };
-        self.producers = states.into_iter().map(producer).collect();
-    }
-
-    /// The remembered retry keys. They do not count as producers.
     #[inline]
-    #[must_use]
-    pub fn retry_keys(&self) -> &RetryKeys {
-        &self.retry_keys
+    fn note_run(&mut self, id: ProducerId, run: SequenceRun, committed: Offset, pass: impl Fn(&mut Producer)) {
+        let note = |known: &mut Producer| {
+            known.note_run(run, committed);
+            pass(known);
+        };
+        if !self.update(id, note) {
+            let mut known = Producer::new(run, self.strangers.take(id), self.syncs);
+            pass(&mut known);
+            self.producers.insert(id, known);
+        }
     }
 
-    pub(crate) fn retry_keys_mut(&mut self) -> &mut RetryKeys {
-        &mut self.retry_keys
-    }
-
-    /// The number of remembered producers.
+    /// Applies `change` to the state of a producer. Returns false when the producer is unknown.
     #[inline]
+    fn update(&mut self, producer: ProducerId, change: impl FnOnce(&mut Producer)) -> bool {
+        let syncs = self.syncs;
+        let change = |known: &mut Producer| {
+            if known.syncs != syncs {
+                known.syncs = syncs;
+                known.order = ProducerOrder::default();
+            }
+            change(known);
+        };
+        self.producers.change(producer, change).is_some()
+    }
+}
+
+/// The memory.
+impl Dedup {
+    /// The number of remembered producers and keys.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.producers.len()
+        self.producers.len() + self.retry_keys.0.len()
     }
 
-    /// Whether no producer is remembered.
+    /// Whether no producer and no key is remembered.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Evicts the least recently used producer. Returns false when there is no producer.
-    pub fn forget_oldest(&mut self) -> bool {
-        while !self.is_empty() {
-            let Some((used, id)) = self.oldest.0.pop() else {
-                self.find_oldest();
-                continue;
-            };
-            if self.producers.get(id).is_some_and(|known| known.used == used) {
-                self.producers.remove(id);
-                self.has_forgotten = true;
-                return true;
-            }
-        }
-        false
-    }
-
-    /// Lists the oldest eighth of the producers. So an eviction visits eight producers on average, however many there are.
-    fn find_oldest(&mut self) {
-        // The id breaks ties, so that the choice does not depend on the order of the hash map.
-        let mut all: Vec<_> = self.producers.iter().map(|(id, known)| (known.used, *id)).collect();
-        all.sort_unstable();
-        self.oldest = Oldest(all.iter().take(all.len().div_ceil(8)).rev().copied().collect());
-    }
-
-    /// Applies `change` to the state of a producer. An unknown producer is added first, and counts as last used at the
-    /// offset `log_end`.
+    /// The memory that this state takes.
     #[inline]
-    fn update(&mut self, producer: ProducerId, log_end: Offset, change: impl FnOnce(&mut Producer)) {
-        match self.producers.get_mut(producer) {
-            Some(known) => change(known),
-            None => change(self.add(producer, log_end)),
+    #[must_use]
+    pub fn bytes(&self) -> DedupBytes {
+        DedupBytes {
+            producers: self.producers.bytes(),
+            keys: self.retry_keys.0.bytes(),
+            strangers: self.strangers.bytes(),
         }
     }
 
-    fn add(&mut self, producer: ProducerId, used: Offset) -> &mut Producer {
-        if self.producers.len() >= PRODUCERS_MAX {
-            self.forget_oldest();
+    pub(crate) fn age(&mut self, log_end: Offset) {
+        self.strangers.age();
+        self.producers.rest_if_below(self.window.start());
+        if !self.is_empty() {
+            self.window.step(log_end);
         }
-        if self.oldest.0.first().is_some_and(|newest| (used, producer) < *newest) {
-            self.oldest = Oldest::default();
-        }
-        let (order, runs) = (ProducerOrder::default(), VecDeque::with_capacity(1));
-        self.producers.insert(producer, Producer { last: Sequence(0), order, runs, has_dropped: false, used })
+    }
+
+    /// Forgets a bounded number of keys that are older than the retry window. Returns false when there are none.
+    pub fn forget_old_keys(&mut self) -> bool {
+        self.retry_keys.0.forget_below(self.window.start(), |_| ())
+    }
+
+    /// The same for producers.
+    pub fn forget_old_producers(&mut self) -> bool {
+        let before = self.producers.len();
+        let may_have_more = self.producers.forget_below(self.window.start());
+        self.has_forgotten |= self.producers.len() < before;
+        may_have_more
     }
 }
 
-impl Producer {
-    #[inline(always)]
-    fn note_run(&mut self, run: SequenceRun, committed: Offset) {
-        // These two flags are an optimization. They often avoid reading an element of `runs`, which usually misses the
-        // CPU cache.
-        // - `may_continue` is false if `run` skips sequences. Then `run` cannot be merged with the newest element.
-        // - `is_all_committed` is true if the producer's previous message is committed. Then all elements are committed
-        //   too.
-        let may_continue = run.first <= self.last.plus(1);
-        let is_all_committed = self.used < committed;
-        self.used = Offset(run.offset_end().0.saturating_sub(1));
-        self.last = self.last.max(Sequence(run.end().0.saturating_sub(1)));
-        match self.runs.back_mut().filter(|_| may_continue) {
-            Some(newest) if newest.end() == run.first && newest.offset_end() == run.offset => newest.count += run.count,
-            _ => {
-                self.drop_oldest(|run| is_all_committed || run.offset_end() <= committed);
-                self.runs.push_back(run);
-            }
+/// Copies for a follower or a file.
+impl Dedup {
+    /// The offsets of the next part, which begins at `from` and has about `count` producers and as many keys. `None` when the
+    /// [rest](Dedup::rest) is no larger.
+    #[must_use]
+    pub fn next_part(&self, from: Offset, count: usize) -> Option<Range<Offset>> {
+        let ends = [self.producers.end_of(from, count), self.retry_keys.0.end_of(from, count)];
+        Some(from..ends.into_iter().flatten().min()?)
+    }
+
+    /// The entries at these offsets.
+    #[must_use]
+    pub fn part(&self, offsets: Range<Offset>) -> DedupPart {
+        DedupPart {
+            producers: self.producers.within(offsets.clone()),
+            keys: self.retry_keys.within(offsets),
+            has_forgotten: self.has_forgotten,
+            marks: Vec::new(),
         }
     }
 
-    /// Drops the oldest sequence ranges from `runs`, to make room for a new one.
-    ///
-    /// The newest fully committed range always stays: a range is dropped only if the next range is committed. A log
-    /// truncation can remove all uncommitted ranges. The replica then needs the committed range to know the last stored
-    /// sequence and to recognise retries.
-    #[inline]
-    fn drop_oldest(&mut self, is_committed: impl Fn(&SequenceRun) -> bool) {
-        while self.runs.len() >= RUNS_MAX && self.runs.get(1).is_some_and(&is_committed) {
-            self.runs.pop_front();
-            self.has_dropped = true;
+    /// All entries from an offset on, and their ages.
+    #[must_use]
+    pub fn rest(&self, from: Offset) -> DedupPart {
+        DedupPart { marks: self.window.marks(), ..self.part(from..NO_END) }
+    }
+
+    /// An offset from which on there are at most about `count` producers and as many keys.
+    #[must_use]
+    pub fn start_of_newest(&self, count: usize) -> Offset {
+        self.producers.start_of_newest(count).max(self.retry_keys.0.start_of_newest(count))
+    }
+
+    /// Adds the entries of a replica that has this replica's log.
+    pub fn merge(&mut self, part: DedupPart) {
+        let DedupPart { mut producers, mut keys, has_forgotten, marks } = part;
+        self.has_forgotten |= has_forgotten;
+        self.window.merge(&marks);
+        // Files and leaders of 0.7.0 sort their entries by id, and include producers without messages.
+        keys.sort_by_key(|key| key.offset);
+        producers.sort_by_key(|known| known.used);
+        keys.into_iter().for_each(|key| self.retry_keys.replace(key));
+        for state in producers.into_iter().filter(|state| !state.runs.is_empty()) {
+            self.producers.remove(state.id);
+            self.producers.insert(state.id, Producer::of(state, self.syncs));
         }
     }
 
-    /// Forgets the producer's messages from offset `log_end` on. Returns whether to keep the producer: false if this
-    /// call removed all of its remembered messages.
-    fn truncate(&mut self, log_end: Offset) -> bool {
-        let is_cut = self.runs.back().is_some_and(|run| run.offset_end() > log_end);
-        while let Some(run) = self.runs.back_mut() {
-            if run.offset_end() <= log_end {
-                break;
-            }
-            run.count = log_end.since(run.offset);
-            if run.count > 0 {
-                break;
-            }
-            self.runs.pop_back();
-        }
-        if is_cut {
-            let newest = self.runs.back();
-            self.last = newest.map_or(Sequence(0), |run| Sequence(run.end().0.saturating_sub(1)));
-            self.used = self.used.min(log_end);
-        }
-        !self.runs.is_empty() || !is_cut
+    /// Whether this replica or one of its leaders has ever dropped a producer. That happens after the retry window, or when a log
+    /// truncation removes all known messages of the producer.
+    #[must_use]
+    pub fn has_forgotten(&self) -> bool {
+        self.has_forgotten
     }
 
-    fn move_from(&mut self, from: Offset, to: Offset) {
-        let moved = |offset: Offset| if offset < from { offset } else { to.plus(offset.since(from)) };
-        let split = |run: &SequenceRun| {
-            let count = from.since(run.offset).min(run.count);
-            let offset = moved(run.offset.plus(count));
-            [
-                SequenceRun { count, ..*run },
-                SequenceRun { first: run.first.plus(count), count: run.count - count, offset },
-            ]
-        };
-        self.runs = self.runs.iter().flat_map(split).filter(|run| run.count > 0).collect();
-        self.used = moved(self.used);
+    /// The replica knows the producers and keys of all its messages below this offset.
+    #[must_use]
+    pub fn known_end(&self) -> Offset {
+        self.known_end
     }
 
-    fn find(&self, sequence: Sequence, has_forgotten: bool) -> Verdict {
-        for run in self.runs.iter().rev() {
-            if sequence >= run.first && sequence < run.end() {
-                return Verdict::Duplicate(Some(run.offset.plus(sequence.0 - run.first.0)));
-            }
-        }
-        match self.runs.front() {
-            // The sequence lies between two remembered ranges, such as 4 between 1-3 and 6-9. So it was never stored.
-            Some(oldest) if sequence > oldest.first => Verdict::TooLow,
-            _ if self.has_dropped => Verdict::Duplicate(None),
-            _ if has_forgotten => Verdict::Forgotten,
-            _ => Verdict::TooLow,
-        }
+    /// Sets [`Dedup::known_end`].
+    pub fn set_known_end(&mut self, end: Offset) {
+        self.known_end = end;
+    }
+
+    /// Records that the replica has the whole state of its leader, and gets the producer of each further message.
+    pub fn note_synced(&mut self) {
+        self.syncs = self.syncs.wrapping_add(1);
+        self.strangers = Strangers::default();
+        self.note_complete();
+    }
+
+    pub(crate) fn note_complete(&mut self) {
+        self.known_end = NO_END;
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests of the verdicts on new, retried and rejected messages.
 
-use broky_proto::id::ProducerEpoch;
+use broky_proto::id::{ProducerEpoch, Sequence};
 
 use super::*;
 
@@ -52,7 +52,7 @@ fn sequence_older_than_the_known_runs_is_a_duplicate_without_offset() {
 #[test]
 fn nothing_overtakes_a_refused_message() {
     let mut dedup = with(&[1, 2]);
-    dedup.refused(message(4), Offset(2));
+    dedup.refused(message(4));
     assert_eq!(dedup.check(message(5)), Verdict::OutOfSequence);
     assert_eq!(dedup.check(message(4)), Verdict::New);
     dedup.stored(message(4), 1, Offset(2), ALL);
@@ -62,7 +62,7 @@ fn nothing_overtakes_a_refused_message() {
 #[test]
 fn new_producer_epoch_skips_a_rejected_message_for_good() {
     let mut dedup = with(&[1, 2]);
-    dedup.refused(message(4), Offset(2));
+    dedup.refused(message(4));
     assert_eq!(dedup.check(message(6)), Verdict::OutOfSequence);
     assert_eq!(dedup.check(again(6)), Verdict::New);
     dedup.stored(again(6), 1, Offset(2), ALL);
@@ -82,20 +82,8 @@ fn stored_message_is_a_duplicate_in_any_producer_epoch() {
 #[test]
 fn first_refusal_of_an_unknown_producer_is_remembered() {
     let mut dedup = Dedup::default();
-    dedup.refused(message(1), Offset(0));
+    dedup.refused(message(1));
     assert_eq!(dedup.check(message(2)), Verdict::OutOfSequence);
-}
-
-#[test]
-fn least_recently_used_producer_is_evicted() {
-    let mut dedup = Dedup::default();
-    let max = PRODUCERS_MAX as u64;
-    for n in 0..=max {
-        dedup.stored(of(n + 1, 1), 1, Offset(n), ALL);
-    }
-    assert_eq!(dedup.len(), PRODUCERS_MAX);
-    assert_eq!(dedup.check(of(1, 1)), Verdict::New);
-    assert_eq!(dedup.check(of(2, 1)), Verdict::Duplicate(Some(Offset(1))));
 }
 
 #[test]
@@ -128,7 +116,7 @@ fn storing_a_run_equals_storing_each_message() {
     let mut dedup = with(&[1, 2]);
     dedup.stored(message(3), 3, Offset(2), ALL);
     dedup.replicated(P, SequenceRun { first: Sequence(9), count: 1, offset: Offset(5) }, ALL);
-    assert_eq!(dedup.snapshot(), with(&[1, 2, 3, 4, 5, 9]).snapshot());
+    assert_eq!(dedup.rest(Offset::ZERO), with(&[1, 2, 3, 4, 5, 9]).rest(Offset::ZERO));
 }
 
 #[test]
@@ -137,27 +125,28 @@ fn store_if_new_needs_a_higher_sequence_and_no_pending_retry() {
     assert!(dedup.clone().store_if_new(of(2, 1), 1, Offset(100), Offset(0)), "an unknown producer");
     assert!(!dedup.clone().store_if_new(message(7), 1, Offset(100), Offset(0)));
     assert!(dedup.clone().store_if_new(message(8), 1, Offset(100), Offset(0)));
-    dedup.refused(message(9), Offset(3));
+    dedup.refused(message(9));
     assert!(!dedup.clone().store_if_new(message(9), 1, Offset(100), Offset(0)), "the rejected message comes first");
     assert!(dedup.store_if_new(again(9), 1, Offset(100), Offset(0)));
     assert_eq!(dedup.check(message(10)), Verdict::OutOfSequence, "the old epoch is over");
 }
 
 #[test]
-fn snapshot_restores_all_state_except_rejections() {
+fn copy_has_all_state_except_rejections() {
     let mut dedup = with(&[1, 2, 3, 7, 8]);
-    dedup.refused(message(9), Offset(5));
+    dedup.refused(message(9));
     dedup.stored(of(2, 4), 1, Offset(5), ALL);
     let mut other = with(&[1]);
-    other.restore(dedup.snapshot(), dedup.has_forgotten());
-    assert_eq!(other.snapshot(), dedup.snapshot());
+    other.refused(message(2));
+    other.merge(dedup.rest(Offset::ZERO));
+    assert_eq!(other.rest(Offset::ZERO), dedup.rest(Offset::ZERO));
     assert_eq!(other.check(message(10)), Verdict::New);
 }
 
 #[test]
 fn rejected_message_that_another_leader_stored_needs_no_retry() {
     let mut dedup = with(&[1, 2]);
-    dedup.refused(message(3), Offset(2));
+    dedup.refused(message(3));
     assert_eq!(dedup.check(message(4)), Verdict::OutOfSequence);
     dedup.replicated(P, SequenceRun { first: Sequence(3), count: 1, offset: Offset(2) }, ALL);
     assert_eq!(dedup.check(message(4)), Verdict::New);
@@ -170,32 +159,177 @@ fn sequence_below_all_that_were_ever_seen_was_never_stored() {
 }
 
 #[test]
-fn old_sequence_of_an_evicted_producer_has_an_unknown_outcome() {
+fn state_of_a_leader_ends_the_waits_for_rejected_messages() {
+    let mut dedup = with(&[1]);
+    dedup.refused(message(2));
+    dedup.refused(of(2, 1));
+    dedup.note_synced();
+    assert_eq!([message(3), of(2, 2)].map(|it| dedup.check(it)), [Verdict::New; 2]);
+}
+
+/// Lets so many steps of the window pass, and forgets all that may go.
+fn age(dedup: &mut Dedup, steps: u64, log_end: u64) {
+    (0..steps).for_each(|_| dedup.age(Offset(log_end)));
+    while dedup.forget_old_keys() || dedup.forget_old_producers() {}
+}
+
+#[test]
+fn old_sequence_of_a_forgotten_producer_has_an_unknown_outcome() {
     let mut dedup = with(&[4]);
-    dedup.refused(message(5), Offset(1));
-    assert!(dedup.forget_oldest());
+    dedup.refused(message(5));
+    age(&mut dedup, 15, 1);
     assert_eq!(dedup.check(message(6)), Verdict::New);
     dedup.stored(message(6), 1, Offset(1), ALL);
     assert_eq!(dedup.check(message(5)), Verdict::Forgotten, "it was refused");
     assert_eq!(dedup.check(message(4)), Verdict::Forgotten, "it was stored");
-    assert!(dedup.forget_oldest());
-    assert!(!dedup.forget_oldest());
+}
+
+fn keyed(id: u64) -> Numbered {
+    Numbered { producer: ProducerId(id), epoch: ProducerEpoch(0), sequence: Sequence::of_retry_key(7) }
+}
+
+/// The message at an offset. Even offsets have a retry key, and odd ones a new producer.
+fn at(offset: u64) -> Numbered {
+    if offset.is_multiple_of(2) { keyed(offset + 1) } else { of(offset + 1, 1) }
+}
+
+fn fill(dedup: &mut Dedup, offsets: Range<u64>) {
+    offsets.for_each(|offset| assert!(dedup.store_if_new(at(offset), 1, Offset(offset), ALL)));
+}
+
+fn duplicate(offset: u64) -> Verdict {
+    Verdict::Duplicate(Some(Offset(offset)))
 }
 
 #[test]
-fn eviction_visits_about_eight_producers_among_any_number() {
-    for count in [10, 100, 1_000] {
-        let mut dedup = Dedup::default();
-        (0..count).for_each(|producer| dedup.stored(of(producer, 1), 1, Offset(producer), ALL));
-        let mut visited = 0;
-        for next in count..11 * count {
-            let listed = dedup.oldest.0.len();
-            assert!(dedup.forget_oldest());
-            // Only a search among all producers keeps the list from shrinking.
-            visited += if dedup.oldest.0.len() >= listed { count } else { 1 };
-            assert_eq!(dedup.check(of(next - count, 1)), Verdict::New, "the oldest one is evicted");
-            dedup.stored(of(next, 1), 1, Offset(next), ALL);
-        }
-        assert!(visited <= 9 * 10 * count, "{visited} visits among {count} producers");
+fn entries_stay_for_two_minutes_however_many_follow_and_can_go_afterwards() {
+    let mut dedup = Dedup::default();
+    for step in 0..20 {
+        fill(&mut dedup, step * 2_000..(step + 1) * 2_000);
+        age(&mut dedup, 1, (step + 1) * 2_000);
     }
+    // The newest of the forgotten messages were stored 130 s before the last step.
+    assert!((0..14_000).all(|offset| dedup.check(at(offset)) == Verdict::New));
+    assert!((14_000..40_000).all(|offset| dedup.check(at(offset)) == duplicate(offset)));
+    age(&mut dedup, 14, 40_000);
+    assert_eq!((dedup.len(), dedup.bytes()), (0, DedupBytes::default()));
+}
+
+#[test]
+fn producer_stays_while_it_pushes() {
+    let mut dedup = with(&[1]);
+    for step in 1..30 {
+        fill(&mut dedup, step * 2_000..step * 2_000 + 1_999);
+        assert!(dedup.store_if_new(message(step + 1), 1, Offset(step * 2_000 + 1_999), ALL));
+        assert_eq!(dedup.check(message(1)), if step < 8 { duplicate(0) } else { Verdict::Duplicate(None) });
+        age(&mut dedup, 1, (step + 1) * 2_000);
+    }
+}
+
+#[test]
+fn key_takes_less_than_23_bytes_and_a_producer_less_than_150() {
+    let mut dedup = Dedup::default();
+    fill(&mut dedup, 0..60_000);
+    let DedupBytes { producers, keys, .. } = dedup.bytes();
+    assert!(keys < 23 * 30_000 && producers < 150 * 30_000, "{keys} and {producers} bytes");
+}
+
+#[test]
+fn copy_in_parts_has_the_entries_and_their_ages() {
+    let mut leader = Dedup::default();
+    fill(&mut leader, 0..5_000);
+    age(&mut leader, 10, 5_000);
+    fill(&mut leader, 5_000..6_000);
+    let mut follower = Dedup::default();
+    let mut from = Offset::ZERO;
+    while let Some(offsets) = leader.next_part(from, 100) {
+        from = offsets.end;
+        let part = leader.part(offsets);
+        assert!(part.keys.len() + part.producers.len() <= 202, "{part:?}");
+        follower.merge(part);
+    }
+    follower.merge(leader.rest(from));
+    // The first step of the follower may come at once, and so does not count.
+    age(&mut follower, 4, 6_000);
+    assert!((0..6_000).all(|offset| follower.check(at(offset)) == duplicate(offset)));
+    age(&mut follower, 1, 6_000);
+    assert_eq!(follower.len(), 1_000);
+    assert_eq!(leader.rest(leader.start_of_newest(50)).keys.len(), 50);
+}
+
+#[test]
+fn keys_follow_a_truncation_and_a_new_lineage() {
+    let mut dedup = Dedup::default();
+    fill(&mut dedup, 0..5_000);
+    dedup.truncate(Offset(3_000));
+    dedup.move_from(Offset(2_000), Offset(1 << 40));
+    let verdicts = [1_998, 1_999, 2_000, 2_001, 3_000, 3_001].map(|offset| dedup.check(at(offset)));
+    assert_eq!(verdicts[..4], [1_998, 1_999, 1 << 40, (1 << 40) + 1].map(duplicate));
+    assert_eq!(verdicts[4..], [Verdict::New; 2]);
+}
+
+#[test]
+fn message_at_a_truncated_offset_gets_a_whole_window() {
+    let mut dedup = Dedup::default();
+    fill(&mut dedup, 0..10);
+    (0..14).for_each(|_| dedup.age(Offset(10)));
+    dedup.truncate(Offset(4));
+    fill(&mut dedup, 4..6);
+    age(&mut dedup, 13, 6);
+    assert_eq!([4, 5].map(|offset| dedup.check(at(offset))), [4, 5].map(duplicate));
+}
+
+#[test]
+fn key_with_another_fingerprint_is_rejected() {
+    let mut dedup = Dedup::default();
+    fill(&mut dedup, 0..1);
+    for fingerprint in [6, 8] {
+        let other = Numbered { sequence: Sequence::of_retry_key(fingerprint), ..at(0) };
+        assert!(!dedup.store_if_new(other, 1, Offset(2), Offset(2)));
+        assert_eq!(dedup.check(other), Verdict::TooLow);
+    }
+}
+
+#[test]
+fn follower_keeps_the_newer_message_of_a_key() {
+    let mut dedup = Dedup::default();
+    fill(&mut dedup, 0..5_000);
+    dedup.replicated(at(0).producer, SequenceRun { first: at(0).sequence, count: 1, offset: Offset(5_000) }, ALL);
+    assert_eq!((dedup.check(at(0)), dedup.len()), (duplicate(5_000), 5_000));
+}
+
+fn batch(number: u32, fingerprint: u32, index: u64) -> Numbered {
+    Numbered {
+        sequence: Sequence::of_batch(number, fingerprint).plus(index),
+        epoch: ProducerEpoch(number),
+        ..message(1)
+    }
+}
+
+#[test]
+fn batch_with_another_fingerprint_is_rejected_but_the_next_number_is_new() {
+    let mut dedup = Dedup::default();
+    assert!(dedup.store_if_new(batch(1, 1 << 20, 0), 1_024, Offset(0), Offset(0)));
+    for other in [batch(1, 0, 0), batch(1, 1 << 20 | 1 << 31, 0)] {
+        assert!(!dedup.store_if_new(other, 1, Offset(1_024), Offset(1_024)));
+        assert_eq!(dedup.check(other), Verdict::TooLow);
+    }
+    assert_eq!([batch(1, 1 << 20, 0), batch(2, 0, 0)].map(|it| dedup.check(it)), [duplicate(0), Verdict::New]);
+}
+
+#[test]
+fn each_message_of_a_batch_stays_proven_however_many_attempts_have_stored_it() {
+    let mut dedup = Dedup::default();
+    (0..100).for_each(|attempt| dedup.stored(batch(1, 7, 10 * attempt), 10, Offset(25 * attempt), ALL));
+    assert!((0..1_000).all(|index| matches!(dedup.check(batch(1, 7, index)), Verdict::Duplicate(Some(_)))));
+    dedup.truncate(Offset(25 * 99));
+    assert_eq!([989, 990].map(|index| dedup.check(batch(1, 7, index))), [duplicate(25 * 98 + 9), Verdict::New]);
+}
+
+#[test]
+fn rejected_producers_take_bounded_memory_and_no_room_of_others() {
+    let mut dedup = Dedup::default();
+    (1..=3_000).for_each(|id| dedup.refused(of(id, 1)));
+    assert_eq!([1, 3_000].map(|id| dedup.check(of(id, 2))), [Verdict::New, Verdict::OutOfSequence]);
+    assert!(dedup.is_empty() && dedup.bytes().strangers <= 64 << 10, "{:?}", dedup.bytes());
 }

@@ -3,12 +3,12 @@
 use broky_proto::id::{Epoch, Lineage, Member, Numbered, Offset, ProducerId};
 use broky_proto::planted::Bug;
 
-use crate::dedup::{Dedup, ProducerState, SequenceRun, Verdict};
+use crate::dedup::{Dedup, Verdict};
 use crate::epoch::EpochHistory;
 use crate::follower::{AcceptError, AttachError, Attachment, Following, LogSummary};
 use crate::leader::{Isr, Leader};
 use crate::log::Log;
-use crate::retry_keys::RetryKeys;
+use crate::producer::SequenceRun;
 
 /// The role of a replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -109,6 +109,7 @@ impl Replica {
         if Bug::ForgetProducers.is_planted() {
             self.dedup = Dedup::default();
         }
+        self.dedup.note_complete();
         self.role = Role::Leader(Leader::new(epoch, me, self.log.end(), isr));
     }
 
@@ -154,6 +155,7 @@ impl Replica {
         } else {
             self.epochs.begin(epoch, self.log.end());
         }
+        self.dedup.note_complete();
         self.log.continue_in(lineage);
         self.synced = epoch;
         self.is_cut = false;
@@ -245,8 +247,7 @@ impl Replica {
     /// Truncates or restarts this follower's log, as the leader of `epoch` has decided. From now on, the follower
     /// accepts that leader's messages.
     ///
-    /// The truncation can also remove deduplication state. So the leader resends that state before the follower can
-    /// join the ISR ([`Replica::restore_producers`]).
+    /// The messages that follow can lack their producers. So the leader sends those before the follower can join the ISR.
     ///
     /// # Errors
     /// See [`AttachError`]; nothing changed.
@@ -293,7 +294,9 @@ impl Replica {
                 self.epochs.clear();
             }
         }
-        self.dedup.truncate(self.log.end());
+        self.dedup.set_known_end(self.dedup.known_end().min(high_watermark));
+        let is_kept = matches!(attachment, Attachment::Keep { .. });
+        self.dedup.truncate(if is_kept { self.log.end() } else { high_watermark });
         Ok(())
     }
 
@@ -348,12 +351,6 @@ impl Replica {
         self.dedup.replicated(producer, run, self.log.high_watermark());
     }
 
-    /// Replaces this replica's deduplication state with the leader's. `has_forgotten` is true if the leader has ever
-    /// dropped the state of a producer, so that `states` may be incomplete.
-    pub fn restore_producers(&mut self, states: Vec<ProducerState>, has_forgotten: bool) {
-        self.dedup.restore(states, has_forgotten);
-    }
-
     /// The leader state, to update followers and the ISR. `None` when this replica does not lead.
     pub fn leader_mut(&mut self) -> Option<&mut Leader> {
         match &mut self.role {
@@ -384,7 +381,7 @@ impl Replica {
                     return Append::Duplicate(offset);
                 }
                 Verdict::OutOfSequence => {
-                    self.dedup.refused(message, self.log.end());
+                    self.dedup.refused(message);
                     return Append::OutOfSequence;
                 }
                 Verdict::TooLow => {
@@ -399,7 +396,7 @@ impl Replica {
         }
         if leader.is_frozen() || !leader.has_offsets(self.log.end()) {
             if let Some(message) = message {
-                self.dedup.refused(message, self.log.end());
+                self.dedup.refused(message);
             }
             return Append::NotEnoughReplicas;
         }
@@ -433,7 +430,7 @@ impl Replica {
     /// Until the producer retries this message, the replica rejects the producer's later messages.
     pub fn refuse(&mut self, message: Numbered) {
         match self.dedup.check(message) {
-            Verdict::New | Verdict::OutOfSequence => self.dedup.refused(message, self.log.end()),
+            Verdict::New | Verdict::OutOfSequence => self.dedup.refused(message),
             Verdict::Duplicate(_) | Verdict::TooLow | Verdict::Forgotten => {}
         }
     }
@@ -447,7 +444,7 @@ impl Replica {
     /// Records that this shard rejected a message before the replica became the leader. The sender will retry the
     /// message. Until then, later messages of the same producer are rejected.
     pub fn refused_before(&mut self, message: Numbered) {
-        self.dedup.refused_before(message, self.log.end());
+        self.dedup.refused_before(message);
     }
 
     /// Commits the messages that all in-sync replicas hold, if the ISR is large enough. Returns whether the high
@@ -504,14 +501,14 @@ impl Replica {
         &self.role
     }
 
-    /// Evicts the deduplication state of the least recently used producer. Returns false when there is no producer.
-    pub fn forget_producer(&mut self) -> bool {
-        self.dedup.forget_oldest()
+    /// Advances the retry window by one step. Leave at least [`retry_window_step`](crate::retry_window_step) between two calls.
+    pub fn age_retries(&mut self) {
+        self.dedup.age(self.log.end());
     }
 
-    /// The retry keys, to evict old ones, or to replace them by those of another replica.
-    pub fn retry_keys_mut(&mut self) -> &mut RetryKeys {
-        self.dedup.retry_keys_mut()
+    /// The producers and retry keys, to forget old ones, or to add those of another replica.
+    pub fn dedup_mut(&mut self) -> &mut Dedup {
+        &mut self.dedup
     }
 
     /// The producers known to this replica.

@@ -99,7 +99,7 @@ proptest::proptest! {
                 }
             }
             proptest::prop_assert_eq!(by_run.log(), by_one.log());
-            proptest::prop_assert_eq!(by_run.dedup(), by_one.dedup());
+            proptest::prop_assert_eq!(by_run.dedup().rest(Offset::ZERO), by_one.dedup().rest(Offset::ZERO));
         }
     }
 }

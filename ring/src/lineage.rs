@@ -61,6 +61,12 @@ pub fn dated_cluster_id(random: [u8; 16], unix_time: Duration) -> ClusterId {
     ClusterId(with_check(content).to_be_bytes())
 }
 
+/// The Unix time of a cluster's founding, by the clock of its founder.
+#[must_use]
+pub fn founded_at(cluster: ClusterId) -> Duration {
+    TIME_ZERO + Duration::from_micros(founding_micros(cluster))
+}
+
 /// The time of a founding, as [`dated_cluster_id`] counts it.
 pub(crate) fn dated_micros(random: [u8; 16], unix_time: Duration) -> u64 {
     let unset = u128::from_be_bytes(random) % (1 << PHASE_BITS);

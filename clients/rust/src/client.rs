@@ -136,7 +136,7 @@ impl Client {
     ///
     /// All messages must have the same `key_partition`. Push the next batch only when each message of the previous one
     /// is stored. Sequences must ascend, and may leave numbers out between two batches. In each vbucket, the broker
-    /// remembers at most the 1,024 most recently used producer ids.
+    /// remembers a producer id for at least two minutes.
     ///
     /// ```no_run
     /// # async fn example(client: broky_client::Client) -> Result<(), Box<dyn std::error::Error>> {

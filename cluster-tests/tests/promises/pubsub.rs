@@ -9,7 +9,7 @@ use broky_cluster_tests::wait::in_time;
 use broky_node::Access;
 use broky_proto::pubsub_v1::pub_sub_client::PubSubClient;
 use broky_proto::pubsub_v1::subscribe_request::Start;
-use broky_proto::pubsub_v1::{Batch, GetRequest, PushRequest, SubscribeRequest, TakeRequest};
+use broky_proto::pubsub_v1::{Batch, GetRequest, PushBatchRequest, PushRequest, SubscribeRequest, TakeRequest};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tonic::transport::Channel;
@@ -97,7 +97,7 @@ async fn attempts_with_one_retry_key_store_one_message() {
 }
 
 #[tokio::test]
-async fn retry_keys_displace_neither_each_other_nor_a_producer() {
+async fn retry_keys_and_producers_do_not_displace_each_other() {
     let node = TestNode::start(1);
     let client = Client::of(&node).await;
     let http = async |query: &str, header: &str| {
@@ -107,10 +107,48 @@ async fn retry_keys_displace_neither_each_other_nor_a_producer() {
     for number in 0..1_100 {
         assert!(!client.push(order(&number.to_string(), "")).await.unwrap());
         assert!(!http("", &format!("idempotency-key: {number}\r\n")).await);
+        assert!(!http(&format!("?producer={}&sequence=1", 100 + number), "").await);
     }
     assert!(http("?producer=7&sequence=1", "").await);
     assert!(http("", "idempotency-key: 0\r\n").await);
     assert!(client.push(order("0", "")).await.unwrap());
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn push_that_grpc_repeats_needs_a_retry_key() {
+    let node = TestNode::start(1);
+    let client = Client::of(&node).await;
+    let repeated = |retry_key| with_metadata(order(retry_key, "chair"), "grpc-previous-rpc-attempts", "1");
+    assert_fails(client.0.clone().push(repeated("")).await, Code::Unknown, "with a retry_key");
+    let batch = PushBatchRequest { messages: vec![order("", "chair")], ..PushBatchRequest::default() };
+    let batch = with_metadata(batch, "grpc-previous-rpc-attempts", "1");
+    assert_fails(client.0.clone().push_batch(batch).await, Code::Unknown, "with a retry_key");
+    client.0.clone().push(repeated("17")).await.unwrap();
+    assert_eq!(node.metrics().await.get("broky_push_messages_total"), 1.0);
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn each_user_has_its_own_idempotency_keys() {
+    let path = std::env::temp_dir().join(format!("broky-idempotency-{}.toml", std::process::id()));
+    let rights = "push = ['*']\nsubscribe = ['*']\ngroups = ['*']";
+    write_access(&path, &format!("[users.a]\n{rights}\n[users.b]\n{rights}"));
+    let access = Arc::new(Access::new(path.clone()).unwrap());
+    std::fs::remove_file(&path).unwrap();
+    let node = TestNode::start_with(1, |config| config.access = access);
+    let post = async |user: &str, path: &str, body: &str| {
+        let headers = format!("authorization: Bearer {user}\r\nidempotency-key: 1\r\n");
+        call(node.address(), &format!("POST /v1/{path}"), &headers, body).await.json()
+    };
+    let (mut duplicates, mut jobs) = (Vec::new(), Vec::new());
+    for user in ["a", "b", "a", "b"] {
+        let batch = post(user, "push", r#"[{"key": "orders"}, {"key": "orders"}]"#).await;
+        duplicates.push([post(user, "push/orders", "chair").await["duplicate"] == true, batch[0]["duplicate"] == true]);
+        jobs.push(post(user, "groups/mail/enqueue?create=true", "letter").await["id"].clone());
+    }
+    assert_eq!(duplicates, [[false; 2], [false; 2], [true; 2], [true; 2]]);
+    assert!(jobs[0] != jobs[1] && jobs[..2] == jobs[2..], "{jobs:?}");
     node.stop().await;
 }
 

@@ -1,4 +1,4 @@
-//! Pushes the messages of many clients as one producer, because a vbucket remembers only 1,024 producers.
+//! Pushes the messages of many clients as one producer, because each producer takes memory in each of its vbuckets.
 //!
 //! Each vbucket has at most one request in flight, and its next one begins with its first message without an outcome. So a
 //! new producer epoch is always safe, and a vbucket that fails delays no other. One request has all ready vbuckets of a

@@ -23,6 +23,8 @@ pub(crate) enum Chore {
     SendValues(SessionId),
     /// Free more retained values of discarded logs.
     FreeValues,
+    /// Forget more producers and keys from before the retry window.
+    ForgetProducers,
     /// Continue an eviction.
     MakeRoom,
     /// Run a [step](broky_delivery::Delivery::step) of the subscriptions and relays.

@@ -73,8 +73,9 @@ impl Room {
         }
     }
 
-    pub(crate) fn encode(&self) -> data_v1::Room {
+    pub(crate) fn encode(&self, config: &ShardConfig) -> data_v1::Room {
         data_v1::Room {
+            lacks_retry_room: config.memory.retries().is_full(),
             value_bytes: self.values.used_bytes as u64,
             value_bytes_max: self.values.max_bytes as u64,
             group_bytes: self.groups.used_bytes as u64,

@@ -15,19 +15,21 @@
 use std::iter::Sum;
 
 use broky_delivery::{Block, Retained};
-use broky_proto::data_v1::ProducerState;
+use broky_proto::data_v1::{ProducerState, SyncedVBucket};
 use broky_proto::id::{Epoch, Lineage, Offset, ProducerId, Sequence, VBucketId};
 use broky_proto::planted::Bug;
-use broky_replication::{EpochHistory, Log, LogSummary, Replica, RetryKeys};
+use broky_replication::{EpochHistory, Log, LogSummary, Replica};
 use prost::Message as _;
 use rustc_hash::FxHashMap;
 use thiserror::Error;
 
-use crate::follower::decode_producer;
 use crate::ids::ShardId;
-use crate::leader::encode_producer;
 use crate::logs::Logs;
 use crate::logs::open_block::Origin;
+use crate::logs::producers::{decode_part, encode_part};
+
+/// A record holds about so many producers, and as many retry keys.
+const PART_ENTRIES: usize = 32 << 10;
 
 /// The records are not those that a shard has saved. Do not use the shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
@@ -86,6 +88,9 @@ pub(crate) struct Head {
     /// The shard of a block.
     #[prost(uint32, tag = "8")]
     pub(crate) shard: u32,
+    /// Some producers and retry keys of the vbucket. Such records follow its log.
+    #[prost(message, optional, tag = "9")]
+    pub(crate) producers: Option<SyncedVBucket>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -101,6 +106,7 @@ pub(crate) struct SavedLog {
     /// Each epoch is followed by its first offset.
     #[prost(uint64, repeated, tag = "5")]
     epochs: Vec<u64>,
+    /// Up to 0.7.0, this record holds the producers and the retry keys.
     #[prost(message, repeated, tag = "6")]
     producers: Vec<ProducerState>,
     #[prost(bool, tag = "7")]
@@ -114,12 +120,14 @@ pub(crate) struct SavedLog {
     /// The first offset of each hole is followed by its end.
     #[prost(uint64, repeated, tag = "10")]
     holes: Vec<u64>,
-    /// See [`RetryKeys::encode`].
     #[prost(fixed64, repeated, tag = "11")]
     retry_keys: Vec<u64>,
     /// See [`LogSummary::is_cut`].
     #[prost(bool, tag = "12")]
     is_cut: bool,
+    /// See [`broky_replication::Dedup::known_end`].
+    #[prost(uint64, tag = "13")]
+    producers_end: u64,
 }
 
 /// The records of each log and its values.
@@ -130,7 +138,21 @@ pub(crate) fn state_records<'a>(logs: &'a Logs, retained: &'a Retained) -> impl 
         let log = SavedLog { has_values: !logs.lacks_values(id), ..SavedLog::of(replica) };
         let log = SavedRecord { head: Head { log: Some(log), ..head }.encode_to_vec(), body: &[] };
         let values = retained.from(id, Offset::ZERO);
-        [log].into_iter().chain(values.map(move |(_, body)| SavedRecord { head: of_value.clone(), body }))
+        let values = values.map(move |(_, body)| SavedRecord { head: of_value.clone(), body });
+        [log].into_iter().chain(producer_records(id, replica)).chain(values)
+    })
+}
+
+fn producer_records(id: VBucketId, replica: &Replica) -> impl Iterator<Item = SavedRecord<'_>> {
+    let dedup = replica.dedup();
+    let mut next = Some(Offset::ZERO).filter(|_| !dedup.is_empty());
+    std::iter::from_fn(move || {
+        let from = next?;
+        let offsets = dedup.next_part(from, PART_ENTRIES);
+        next = offsets.as_ref().map(|offsets| offsets.end);
+        let part = offsets.map_or_else(|| dedup.rest(from), |offsets| dedup.part(offsets));
+        let head = Head { vbucket: id.0.into(), producers: Some(encode_part(part)), ..Head::default() };
+        Some(SavedRecord { head: head.encode_to_vec(), body: &[] })
     })
 }
 
@@ -207,9 +229,10 @@ impl SavedLog {
             high_watermark: replica.log().high_watermark().0,
             end: end.0,
             epochs: epochs.starts().iter().flat_map(|(epoch, start)| [epoch.0, start.0]).collect(),
-            producers: replica.dedup().snapshot().into_iter().map(encode_producer).collect(),
+            producers: Vec::new(),
             has_forgotten: replica.dedup().has_forgotten(),
-            retry_keys: replica.dedup().retry_keys().encode(),
+            retry_keys: Vec::new(),
+            producers_end: replica.dedup().known_end().0,
             has_values: true,
             is_cut,
             synced: Some(synced.0),
@@ -231,9 +254,10 @@ impl SavedLog {
             lacks_values: !self.has_values,
             is_cut: self.is_cut,
         })?;
-        let producers = self.producers.into_iter().map(decode_producer).collect::<Result<_, _>>().ok()?;
-        replica.restore_producers(producers, self.has_forgotten);
-        *replica.retry_keys_mut() = RetryKeys::decode(&self.retry_keys)?;
+        let Self { producers, has_forgotten, retry_keys, .. } = self;
+        let part = SyncedVBucket { producers, has_forgotten, retry_keys, ..SyncedVBucket::default() };
+        replica.dedup_mut().merge(decode_part(&part).ok()?);
+        replica.dedup_mut().set_known_end(Offset(self.producers_end));
         Some(replica)
     }
 }

@@ -40,8 +40,9 @@ pub struct ShardStats {
     pub block_bytes: u64,
     /// Messages evicted from memory to stay within the budget.
     pub evicted_messages: u64,
-    /// How often the shard dropped a producer's deduplication state to free memory. Retries of such a producer may be
-    /// stored twice.
+    /// The part of `rejected_messages` whose new producer or retry key had no room.
+    pub retries_full_messages: u64,
+    /// The producers and retry keys that the shard has forgotten after their retry window.
     pub forgotten_producers: u64,
     /// Requests that have waited for room on the link to a follower.
     pub held_requests: u64,

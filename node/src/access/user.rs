@@ -78,10 +78,8 @@ impl User {
     }
 
     /// A hash of the subject of a signed token. Zero for each other user.
-    pub(crate) fn subject_hash(&self) -> u32 {
-        let Some(subject) = self.subject.filter(|_| self.grant.is_some()) else { return 0 };
-        let [a, b, c, d, ..] = subject.0.to_le_bytes();
-        u32::from_le_bytes([a, b, c, d]).max(1)
+    pub(crate) fn signed_subject(&self) -> u64 {
+        self.subject.filter(|_| self.grant.is_some()).map_or(0, |subject| subject.0)
     }
 
     pub(super) fn all_powerful(name: &str) -> Self {

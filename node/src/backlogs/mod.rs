@@ -180,8 +180,13 @@ impl Hub {
         self.is_wanted.send_replace(true);
     }
 
+    /// The time since the node began to start.
+    pub(crate) fn uptime(&self) -> Duration {
+        self.started.elapsed()
+    }
+
     fn now(&self) -> Timestamp {
-        Timestamp::default().plus(self.started.elapsed())
+        Timestamp::default().plus(self.uptime())
     }
 }
 

@@ -5,7 +5,7 @@ use broky_proto::v1::{Message, PushRequest};
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::retry_key::Content;
+use super::retry_key::RetryKey;
 use super::trace::add_trace;
 use crate::worker::Session;
 
@@ -19,19 +19,18 @@ const FRAMING_BYTES_MAX: usize = 32;
 pub(super) struct Batch {
     trace: Vec<(String, Bytes)>,
     message_bytes_max: usize,
-    content: Option<Content>,
+    retry_key: Option<RetryKey>,
     /// The messages without and with the trace context.
     plain: Vec<u8>,
     traced: Vec<u8>,
-    messages: usize,
     has_terms: bool,
 }
 
 impl Batch {
-    /// The batch adds its messages to `content`.
-    pub(super) fn new(session: &Session, trace: Vec<(String, Bytes)>, content: Option<Content>) -> Self {
+    /// The batch adds its messages to `retry_key`.
+    pub(super) fn new(session: &Session, trace: Vec<(String, Bytes)>, retry_key: Option<RetryKey>) -> Self {
         let message_bytes_max = session.topology().borrow().message_bytes_max as usize;
-        Self { trace, message_bytes_max, content, ..Self::default() }
+        Self { trace, message_bytes_max, retry_key, ..Self::default() }
     }
 
     pub(super) fn add(&mut self, mut message: Message) {
@@ -39,10 +38,9 @@ impl Batch {
             out.reserve(message.encoded_len() + FRAMING_BYTES_MAX);
             prost::encoding::message::encode(MESSAGES_FIELD, message, out);
         };
-        self.messages += 1;
         self.has_terms |= !message.encode_terms().is_empty();
         // A retry has another trace, so the producer id must not depend on it.
-        self.content.iter_mut().for_each(|content| content.add_message(&message));
+        self.retry_key.iter_mut().for_each(|key| key.add_message(&message));
         append(&message, &mut self.plain);
         if !self.trace.is_empty() && self.traced.len() <= BATCH_BYTES_MAX {
             add_trace(&mut message, &self.trace, self.message_bytes_max);
@@ -50,16 +48,12 @@ impl Batch {
         }
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.messages
-    }
-
     pub(super) fn has_terms(&self) -> bool {
         self.has_terms
     }
 
-    pub(super) fn content(&self) -> Option<&Content> {
-        self.content.as_ref()
+    pub(super) fn retry_key(&self) -> Option<&RetryKey> {
+        self.retry_key.as_ref()
     }
 
     /// The encoded request with these options. It has no trace context, if that would make it too large.

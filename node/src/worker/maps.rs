@@ -15,6 +15,7 @@ impl Worker {
             // This function starts the groups itself, when the worker has the shard's map.
             out.has_recovered = false;
         });
+        self.last_older.note(self.peers.borrowed_map().level());
         self.peers.set_map(map.clone());
         self.route(|router, out| router.handle_map(self.peers.now(), &map, out));
         self.prune_forwards();

@@ -34,6 +34,7 @@ mod recovery;
 mod request_bytes;
 mod requests;
 mod responders;
+mod retries;
 mod search;
 mod service;
 mod session;
@@ -57,6 +58,7 @@ use tokio::sync::Notify;
 
 pub(crate) use self::peer::peers::FromWorker;
 pub(crate) use self::peer::shared::SharedLinks;
+pub(crate) use self::retries::OlderRetries;
 pub(crate) use connection::{Connection, Gateway};
 pub use excerpt::{Excerpt, FoundMessage};
 pub(crate) use groups::MemberCall;
@@ -112,6 +114,7 @@ struct Worker {
     departed: Departed,
     /// The sums of the recoveries that the shard has reported as finished.
     recovered: Cell<Recovered>,
+    last_older: retries::LastOlder,
     hub: Arc<Hub>,
     cluster_time: Arc<ClusterTime>,
     /// Wakes [`Worker::keep_expiring`].
@@ -138,6 +141,7 @@ impl Worker {
             mqtt: Mqtt::new(config),
             departed: Departed::default(),
             recovered: Cell::new(Recovered::default()),
+            last_older: retries::LastOlder::new(config),
             hub: config.hub.clone(),
             cluster_time: config.cluster_time.clone(),
             has_expiring_values: Notify::new(),

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use atomic_refcell::{AtomicRef, AtomicRefCell};
 use broky_proto::error::{CUT_OFF_REASON, Refusal};
-use broky_proto::id::{Epoch, Offset, ProducerId, UserId, VBucketId};
+use broky_proto::id::{Epoch, Offset, ProducerId, Sequence, UserId, VBucketId};
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_proto::v1::{ErrorCode, PushResponse, Restored};
 use broky_proto::wire::{Push, scan_push};
@@ -151,10 +151,11 @@ impl Worker {
         self: &Arc<Self>,
         user: &User,
         gauge: &Gauge,
-        request: Bytes,
+        (request, other_form): (Bytes, Option<(ProducerId, Sequence)>),
         intake: Option<&mut Intake>,
     ) -> Result<PushTicket, Refusal> {
         let mut push = scan(&request, self.pushes.message_bytes_max)?;
+        push.other_form = other_form;
         gauge.note_pushed(
             user.full_name(),
             || request.len(),

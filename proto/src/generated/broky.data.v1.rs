@@ -109,6 +109,10 @@ pub struct Summary {
     /// The values of the copied history exceed the follower's room. The leader restarts the log, and sends only its present values.
     #[prost(bool, tag = "12")]
     pub is_overfilled: bool,
+    /// The follower knows the producers and retry keys of the messages below this offset. Unset in version 0.7.0, whose
+    /// followers replace their state with that of one `SyncedVBucket`.
+    #[prost(uint64, optional, tag = "13")]
+    pub producers_end: ::core::option::Option<u64>,
 }
 /// The facts that a leader needs to continue a log in a new lineage.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -225,6 +229,12 @@ pub struct SyncedVBucket {
     /// Three numbers for each retry key: the producer id, the sequence and the offset.
     #[prost(fixed64, repeated, tag = "6")]
     pub retry_keys: ::prost::alloc::vec::Vec<u64>,
+    /// The ends of the log at the latest steps of the retry window, newest first.
+    #[prost(uint64, repeated, tag = "7")]
+    pub marks: ::prost::alloc::vec::Vec<u64>,
+    /// More of the state follows, and the vbucket is still behind. `high_watermark` is not set.
+    #[prost(bool, tag = "8")]
+    pub is_partial: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProducerState {
@@ -343,6 +353,9 @@ pub struct Room {
     pub kept_bytes: u64,
     #[prost(uint64, tag = "6")]
     pub kept_bytes_max: u64,
+    /// The producers and retry keys fill their room. The leader rejects new ones.
+    #[prost(bool, tag = "7")]
+    pub lacks_retry_room: bool,
 }
 /// A user's share that lacks room at a follower.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -390,6 +403,11 @@ pub struct Forward {
     /// reaches, so that an older node rejects the messages instead of storing them.
     #[prost(uint64, repeated, tag = "6")]
     pub read_epochs: ::prost::alloc::vec::Vec<u64>,
+    /// Around an upgrade from 0.7.0: the producer and the first sequence that an earlier attempt may have had. 0 for none.
+    #[prost(fixed64, tag = "7")]
+    pub other_producer: u64,
+    #[prost(uint64, tag = "8")]
+    pub other_sequence: u64,
 }
 /// Their outcomes: all are stored as required, except for the exceptions.
 #[derive(Clone, PartialEq, ::prost::Message)]

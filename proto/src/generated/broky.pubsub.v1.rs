@@ -5,7 +5,7 @@ pub struct PushRequest {
     pub key: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "2")]
     pub payload: ::prost::bytes::Bytes,
-    /// unique for this message, up to 256 bytes; without it, a retry can store the message twice
+    /// unique for this message, up to 256 bytes; a retry within two minutes is then stored once
     #[prost(string, tag = "3")]
     pub retry_key: ::prost::alloc::string::String,
     /// messages with the same one keep their order; default: the key

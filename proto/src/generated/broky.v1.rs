@@ -667,6 +667,9 @@ pub struct JobsRequest {
     /// For a settlement: the member leaves afterwards, and has not begun its other jobs.
     #[prost(bool, tag = "25")]
     pub leave: bool,
+    /// For nodes, around an upgrade from 0.7.0: the `caller_id` that an earlier attempt may have had.
+    #[prost(fixed64, tag = "26")]
+    pub other_caller_id: u64,
 }
 /// A job to enqueue. It never enters the log, so no subscription and no other group gets it. Its vbucket is 32767.
 #[derive(Clone, PartialEq, ::prost::Message)]

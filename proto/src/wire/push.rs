@@ -63,6 +63,8 @@ pub struct Push {
     pub producer: ProducerId,
     /// Sequence of the first message.
     pub sequence: Sequence,
+    /// The producer and the first sequence that an earlier attempt may have had, around an upgrade. The scan leaves it `None`.
+    pub other_form: Option<(ProducerId, Sequence)>,
     /// Whether the answer contains the positions of the messages.
     pub want_positions: bool,
     /// Whether the client does not wait for the answer.

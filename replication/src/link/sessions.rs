@@ -258,6 +258,8 @@ pub struct Session {
     values: BTreeMap<VBucketId, OlderValues>,
     /// Vbuckets that stay [`Stage::Asked`], because the follower keeps its older copy during a recovery, or lacks room.
     pub spares: BTreeSet<VBucketId>,
+    /// For vbuckets that are behind: the offset from which the follower lacks producers and keys. A follower of 0.7.0 names none.
+    pub lacks_producers_from: BTreeMap<VBucketId, Offset>,
 }
 
 impl Session {
@@ -287,6 +289,7 @@ impl Session {
             has_joiners: false,
             values: BTreeMap::new(),
             spares: BTreeSet::new(),
+            lacks_producers_from: BTreeMap::new(),
         }
     }
 

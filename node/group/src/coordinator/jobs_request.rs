@@ -116,7 +116,14 @@ impl Task {
         let caller = Caller { id: MemberId(request.member_id), name: name.to_owned(), sequence };
         let leaves = request.leave && has_identity;
         let receipts_min = usize::from(!leaves && sequence == 0);
-        let order = |kind| Ok(Self::Order(Order { kind, caller: request.caller_id, sequence: request.sequence }));
+        let order = |kind| {
+            Ok(Self::Order(Order {
+                kind,
+                caller: request.caller_id,
+                other_caller: request.other_caller_id,
+                sequence: request.sequence,
+            }))
+        };
         let scan = |visit| {
             let next = job.or(from).as_ref().map_or((VBucketId(0), Offset::ZERO), place);
             let position = |it: &Cursor| Some((VBucketId(it.vbucket.try_into().ok()?), Offset(it.offset)));

@@ -42,6 +42,8 @@ pub(super) struct Order {
     pub(super) kind: Kind,
     /// 0 for a request whose retry is not safe.
     pub(super) caller: u64,
+    /// The id that an earlier attempt may have had, or 0.
+    pub(super) other_caller: u64,
     pub(super) sequence: u64,
 }
 
@@ -78,7 +80,8 @@ impl Order {
         call: CallId,
         rights: Option<&Rights>,
     ) -> Result<Option<Vec<JobResult>>, Refusal> {
-        let Self { kind, caller, sequence } = self;
+        let Self { kind, caller, other_caller, sequence } = self;
+        let caller = if other_caller != 0 && group.answer_for(other_caller).is_some() { other_caller } else { caller };
         if cx.host.shard().vbuckets().get() > ENQUEUED.0 {
             return Err(cx.refusal(
                 ErrorCode::LimitExceeded,

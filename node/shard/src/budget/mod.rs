@@ -8,6 +8,7 @@
 //! reserve between the two, while the shard with the oldest blocks evicts them. So no shard waits for another one.
 
 pub(crate) mod census;
+pub(crate) mod retries;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,13 +17,12 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
 use thiserror::Error;
 
 use self::census::{Census, PublishedCensus};
+use self::retries::RetryRoom;
 use crate::ids::ShardId;
 use crate::room::Room;
 
 /// An account rounds the memory in use up to a multiple of this size.
 const GRAIN_BYTES: usize = 16 << 10;
-/// Retry keys may use this fraction of the node's memory.
-pub(crate) const RETRY_KEYS_DIVISOR: usize = 32;
 
 /// The memory for the blocks, their index, the retained values and the producers of one node. Clones share it.
 #[derive(Clone, Debug)]
@@ -43,8 +43,7 @@ pub struct Budget {
     /// The bytes that the node has received from leaders. Each link adds to it a few times a second.
     replicated_bytes: Arc<AtomicU64>,
     advances: Arc<AtomicU64>,
-    /// The number of retry keys in all shards.
-    retry_keys: Arc<AtomicUsize>,
+    retries: RetryRoom,
 }
 
 /// The counters from which the shards derive their [`CursorRounds`].
@@ -163,7 +162,7 @@ impl Budget {
             turnover: Arc::default(),
             replicated_bytes: Arc::default(),
             advances: Arc::default(),
-            retry_keys: Arc::default(),
+            retries: RetryRoom::new(limit_bytes),
         })
     }
 
@@ -177,13 +176,18 @@ impl Budget {
         self.advances.fetch_add(1, Relaxed);
     }
 
-    pub(crate) fn retry_keys(&self) -> usize {
-        self.retry_keys.load(Relaxed)
+    #[inline]
+    pub(crate) fn retries(&self) -> &RetryRoom {
+        &self.retries
     }
 
-    /// Replaces one shard's part of [`Budget::retry_keys`].
-    pub(crate) fn recount_retry_keys(&self, before: usize, now: usize) {
-        self.retry_keys.fetch_add(now.wrapping_sub(before), Relaxed);
+    /// Keeps no producer or key beyond the retry window, and copies them in tiny parts. The simulator has too few for a real budget.
+    #[must_use]
+    pub fn with_lean_retries(mut self) -> Self {
+        self.retries.old_producer_bytes_max = 0;
+        self.retries.old_key_bytes_max = 0;
+        self.retries.part_entries = 8;
+        self
     }
 
     /// Counts bytes that have arrived from a leader, and returns the total of the node.
@@ -323,11 +327,6 @@ impl Budget {
         }
     }
 
-    /// The memory for the producers that one shard remembers.
-    pub(crate) fn producer_bytes_max(&self) -> usize {
-        self.share_bytes() / 8
-    }
-
     /// The forwarded pushes that may wait at one shard for the link to a follower, in bytes.
     pub(crate) fn forwarded_bytes_max(&self) -> usize {
         self.share_bytes() / 8
@@ -348,8 +347,9 @@ impl Budget {
             ("evictable", self.evictable_bytes_min()),
             ("queues", self.backlog_share_bytes()),
             ("groups", self.group_bytes_max()),
-            ("producers", shards * self.producer_bytes_max()),
-            ("retry_keys", self.limit_bytes / RETRY_KEYS_DIVISOR),
+            ("retries", self.retries.bytes_max),
+            ("producers", self.retries.old_producer_bytes_max),
+            ("retry_keys", self.retries.old_key_bytes_max),
             ("reserve", self.limit_bytes - self.target_bytes()),
             ("forwarded", shards * self.forwarded_bytes_max()),
             ("copies", shards * self.copied_bytes_max()),

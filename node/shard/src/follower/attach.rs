@@ -80,6 +80,7 @@ impl Follower<'_> {
             epochs: log.epochs.starts().iter().map(|(epoch, _)| epoch.0).collect(),
             epoch_starts: log.epochs.starts().iter().map(|(_, start)| start.0).collect(),
             lacks_values: self.logs.lacks_values(vbucket),
+            producers_end: Some(replica.dedup().known_end().min(log.high_watermark).0),
             copy: Some(CopyFacts {
                 high_watermark: log.high_watermark.0,
                 synced: log.synced.0,

@@ -22,13 +22,13 @@ use std::time::Duration;
 
 use broky_delivery::{ArenaId, Block, Retained, Run};
 use broky_proto::data_v1::{Ack, Attach, Committed, Detached, Reading, Synced, to_leader};
-use broky_proto::id::{Epoch, Member, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
+use broky_proto::id::{Epoch, Member, Offset, VBucketCount, VBucketId};
 use broky_proto::replicate::{
     BlockHeader, PeerError, ReplicatedBlock, ReplicatedRun, encode_to_leader, vbucket as vbucket_of,
 };
 use broky_proto::time::Timestamp;
 use broky_proto::wire::{stored_messages, stored_position};
-use broky_replication::{Following, ProducerState, Replica, RetryKeys, Role, SequenceRun};
+use broky_replication::{Following, Replica, Role, SequenceRun};
 use bytes::Bytes;
 use thiserror::Error;
 
@@ -43,6 +43,7 @@ use crate::ids::InboundId;
 use crate::logs::Logs;
 use crate::logs::block::{Part, origins_of, part_of};
 use crate::logs::open_block::{Origin, Sealed};
+use crate::logs::producers::decode_part;
 use crate::memory::arena::Arenas;
 use crate::memory::producers::ProducerCounts;
 use crate::outbox::{Frame, Outbox};
@@ -206,7 +207,7 @@ impl Follower<'_> {
             if link.taken > link.acknowledged || link.report.is_some() {
                 link.acknowledged = link.taken;
                 let received_bytes = link.report.take().unwrap_or(0);
-                let room = || Room::of(self.config, self.retained, self.group_heap_bytes).encode();
+                let room = || Room::of(self.config, self.retained, self.group_heap_bytes).encode(self.config);
                 let ack = to_leader::Frame::Ack(Ack {
                     seq: link.taken,
                     received_bytes,
@@ -341,22 +342,22 @@ impl Follower<'_> {
         }
     }
 
-    /// Restores the deduplication state that the leader sends at the end of a catch-up.
+    /// Adds the deduplication state that the leader sends at the end of a catch-up.
     pub(crate) fn handle_synced(&mut self, leader: Member, synced: Synced) -> Result<u64, InboundError> {
         let mut checked = Vec::with_capacity(synced.vbuckets.len());
-        for mut entry in synced.vbuckets {
-            let states = entry.producers.drain(..).map(decode_producer).collect::<Result<Vec<_>, _>>()?;
-            let retry_keys = RetryKeys::decode(&entry.retry_keys).ok_or(PeerError::Lengths)?;
-            checked.push((vbucket_of(entry.vbucket, self.vbuckets)?, states, retry_keys, entry));
+        for entry in synced.vbuckets {
+            checked.push((vbucket_of(entry.vbucket, self.vbuckets)?, decode_part(&entry)?, entry));
         }
-        for (vbucket, states, retry_keys, entry) in checked {
+        for (vbucket, part, entry) in checked {
             if self.follows_in(vbucket, leader, Epoch(entry.epoch))
                 && let Some(replica) = self.logs.replica_mut(vbucket)
             {
-                replica.restore_producers(states, entry.has_forgotten);
-                *replica.retry_keys_mut() = retry_keys;
-                replica.commit_to(Offset(entry.high_watermark));
-                replica.note_synced(Epoch(entry.epoch));
+                replica.dedup_mut().merge(part);
+                if !entry.is_partial {
+                    replica.dedup_mut().note_synced();
+                    replica.commit_to(Offset(entry.high_watermark));
+                    replica.note_synced(Epoch(entry.epoch));
+                }
             }
             self.producers.count(self.logs, vbucket);
         }
@@ -464,23 +465,4 @@ fn offsets_of(block: &Block) -> Vec<(VBucketId, Offset)> {
     let mut offsets = Vec::with_capacity(block.encoded().len().min(block.messages as usize));
     offsets.extend(stored_messages(block.encoded()).flatten().filter_map(|(_, message)| stored_position(message)));
     offsets
-}
-
-pub(crate) fn decode_producer(known: broky_proto::data_v1::ProducerState) -> Result<ProducerState, PeerError> {
-    if [known.run_counts.len(), known.run_offsets.len()] != [known.run_firsts.len(); 2] {
-        return Err(PeerError::Lengths);
-    }
-    let runs = known.run_firsts.iter().zip(&known.run_counts).zip(&known.run_offsets);
-    let run = |((first, count), offset): ((&u64, &u64), &u64)| SequenceRun {
-        first: Sequence(*first),
-        count: *count,
-        offset: Offset(*offset),
-    };
-    Ok(ProducerState {
-        id: ProducerId(known.id),
-        last: Sequence(known.last),
-        runs: runs.map(run).collect(),
-        has_dropped: known.has_dropped,
-        used: Offset(known.used),
-    })
 }

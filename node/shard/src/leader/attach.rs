@@ -54,6 +54,17 @@ impl Leader<'_> {
                 self.leading.session_mut(id).spares.insert(vbucket);
                 continue;
             }
+            // A follower empties a replica that is replaced, or that restarts in another lineage.
+            let keeps_replica = match attachment {
+                Attachment::Keep { .. } => true,
+                Attachment::Restart { .. } => log.lineage == held(&self.logs.replicas, vbucket).log().lineage(),
+                Attachment::Replace { .. } => false,
+            };
+            let known_ends = &mut self.leading.session_mut(id).lacks_producers_from;
+            match summary.producers_end {
+                Some(end) => known_ends.insert(vbucket, if keeps_replica { Offset(end) } else { Offset::ZERO }),
+                None => known_ends.remove(&vbucket),
+            };
             begins.push((vbucket, attachment));
             if summary.lacks_values && matches!(attachment, Attachment::Keep { .. }) {
                 lacking.push((vbucket, Offset(summary.start)));

@@ -6,7 +6,7 @@
 //!
 //! At the end of the pass, `finish` sends the uncommitted messages. From then on, the vbuckets are *live*: the follower
 //! gets each new block. No message is missed at this switch, because the shard is single-threaded and stores no push
-//! while `finish` runs. `finish` also sends the last sequence number of each producer, so that the follower recognises
+//! while `finish` runs. `finish` also sends the [producers](super::producers), so that the follower recognises
 //! retries if it becomes the leader.
 //!
 //! If the follower lacks no committed message of a vbucket, that vbucket skips the pass, and becomes live at once.
@@ -17,7 +17,7 @@
 //! current start of the leader's log.
 
 use broky_delivery::{Block, Feed};
-use broky_proto::data_v1::{Hole, Ping, ProducerState, Synced, SyncedVBucket, to_follower};
+use broky_proto::data_v1::{Hole, Ping, to_follower};
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::replicate::{BlockHeader, ReplicatedRun, encode_to_follower};
@@ -25,10 +25,10 @@ use broky_proto::time::Timestamp;
 use broky_proto::vbucket_map::VBucketMap;
 use broky_replication::link::{CHUNK_BYTES_MAX, Ends, Pass, Session, Stage, Turn};
 use broky_replication::{Attachment, Replica};
-use prost::Message as _;
 use rustc_hash::FxHashMap;
 
 use super::pace::work_of;
+use super::producers::SyncedChunk;
 use super::{FRAME_OVERHEAD, Leader, header_of, held};
 use crate::ids::SessionId;
 use crate::logs::block::{PartBuilder, StoredMessage, add_origin, origins_of, stored_of};
@@ -38,9 +38,6 @@ use crate::outbox::{Frame, Outbox};
 /// The bytes that the catch-up rate limit charges for skipping a block that the follower does not need. The cost is
 /// low, because the leader checks only the block's offset ranges.
 const SKIPPED: usize = 64;
-
-/// The leader sends the deduplication state of its vbuckets in frames of about this size: 1 MiB.
-const SYNCED_BYTES: usize = 1 << 20;
 
 /// The result of one step of a follower's catch-up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,33 +59,6 @@ struct Chunk {
     /// The index of each vbucket's newest entry in `runs`.
     run_of: FxHashMap<VBucketId, usize>,
     origins: Vec<Origin>,
-}
-
-/// The deduplication state of some vbuckets (the last sequences of their producers), collected for one frame.
-#[derive(Default)]
-struct SyncedChunk {
-    vbuckets: Vec<SyncedVBucket>,
-    bytes: usize,
-}
-
-impl SyncedChunk {
-    fn add(&mut self, vbucket: SyncedVBucket) {
-        self.bytes += vbucket.encoded_len();
-        self.vbuckets.push(vbucket);
-    }
-
-    /// Sends the collected deduplication state, if there is any.
-    ///
-    /// Send no other frame on the link between `add` and this call. The caller has already stored the link's next frame
-    /// number in [`Stage::Live`], as the number of the frame with this state. Another frame would take that number.
-    fn send(&mut self, session: &mut Session, id: SessionId, now: Timestamp, out: &mut Outbox) {
-        let Self { vbuckets, bytes } = std::mem::take(self);
-        if !vbuckets.is_empty() {
-            let seq = session.send(now, bytes, false, Ends::Nothing);
-            let frame = to_follower::Frame::Synced(Synced { seq, vbuckets });
-            out.to_followers.push((id, encode_to_follower(frame).into()));
-        }
-    }
 }
 
 impl Chunk {
@@ -253,6 +223,7 @@ impl Leader<'_> {
     /// `turn` selects among the vbuckets that are [`Stage::Behind`]. `InPass` selects those whose committed messages
     /// the leader has just sent. `Now` selects those that lacked no committed message.
     fn finish(&mut self, id: SessionId, turn: Turn, out: &mut Outbox) {
+        self.send_large_states(id, turn, out);
         let now = self.now;
         let session = self.leading.session_mut(id);
         for sealed in self.logs.pending.iter() {
@@ -267,8 +238,8 @@ impl Leader<'_> {
             if of != turn {
                 continue;
             }
-            let replica = held(&self.logs.replicas, vbucket);
-            if next != replica.log().end() {
+            let session = self.leading.session_mut(id);
+            if next != held(&self.logs.replicas, vbucket).log().end() {
                 // The follower still lacks messages, because the shard evicted them before it could send them. The next
                 // pass restarts the follower's log at the leader's log start.
                 session.set_stage(vbucket, Stage::Behind { begun, next, turn: Turn::Waits });
@@ -276,19 +247,12 @@ impl Leader<'_> {
             }
             session.set_stage(vbucket, Stage::Live { begun, synced: session.next_seq() });
             session.has_joiners = true;
-            synced.add(SyncedVBucket {
-                vbucket: u32::from(vbucket.0),
-                epoch: replica.epoch().0,
-                high_watermark: replica.log().high_watermark().0,
-                producers: replica.dedup().snapshot().into_iter().map(encode_producer).collect(),
-                has_forgotten: replica.dedup().has_forgotten(),
-                retry_keys: replica.dedup().retry_keys().encode(),
-            });
-            if synced.bytes >= SYNCED_BYTES {
-                synced.send(session, id, now, out);
+            self.add_rest(id, vbucket, &mut synced);
+            if synced.is_full() {
+                synced.send(self.leading.session_mut(id), id, now, out);
             }
         }
-        synced.send(session, id, now, out);
+        synced.send(self.leading.session_mut(id), id, now, out);
     }
 }
 
@@ -347,16 +311,4 @@ fn send(session: &mut Session, id: SessionId, now: Timestamp, chunk: Chunk, out:
     let body = block.framed.slice(PREFIX_LEN..);
     let seq = session.send(now, body.len(), true, Ends::Runs(block.runs));
     out.to_followers.push((id, Frame { head: header.frame(seq, None, body.len()), body }));
-}
-
-pub(crate) fn encode_producer(known: broky_replication::ProducerState) -> ProducerState {
-    ProducerState {
-        id: known.id.0,
-        last: known.last.0,
-        used: known.used.0,
-        run_firsts: known.runs.iter().map(|run| run.first.0).collect(),
-        run_counts: known.runs.iter().map(|run| run.count).collect(),
-        run_offsets: known.runs.iter().map(|run| run.offset.0).collect(),
-        has_dropped: known.has_dropped,
-    }
 }

@@ -10,6 +10,7 @@ mod attach;
 mod catch_up;
 mod isr;
 mod pace;
+mod producers;
 mod read;
 mod recovery;
 mod strain;
@@ -33,7 +34,6 @@ pub use broky_replication::link::{DepartureReason, LAG_MAX, LinkNotice};
 use broky_replication::link::{Ends, Followers, Session, Stage};
 
 pub(crate) use self::catch_up::CatchUp;
-pub(crate) use self::catch_up::encode_producer;
 pub(crate) use self::isr::IDLE_AFTER;
 pub use self::isr::{IDLE_PERIOD, TICK};
 use self::pace::Pace;
@@ -60,6 +60,8 @@ pub const NOTICE_DELAY: Duration = Duration::from_millis(2);
 pub(crate) struct Leading {
     /// For each link: the users whose shares are full at the follower. No list is empty.
     full_shares: BTreeMap<SessionId, Vec<UserId>>,
+    /// The links to the followers that have no room for new producers and retry keys.
+    full_of_retries: Vec<SessionId>,
     /// The reports of the followers that may have less room than this node. A report outlives its link.
     reports: BTreeMap<Member, Report>,
     /// The follower whose room has rejected a message since its latest report.
@@ -147,8 +149,25 @@ impl Leading {
         }
     }
 
+    /// Replaces the report of a follower on its room for producers and retry keys.
+    pub(crate) fn set_retry_room(&mut self, link: SessionId, is_lacking: bool) {
+        self.full_of_retries.retain(|id| *id != link && self.sessions.contains_key(id));
+        self.full_of_retries.extend(is_lacking.then_some(link));
+    }
+
+    #[inline]
+    pub(crate) fn lacks_retry_room(&self) -> bool {
+        self.full_of_retries.iter().any(|id| self.is_open(*id))
+    }
+
+    /// Whether a follower that gets the new messages of a vbucket has no room for new producers and retry keys.
+    pub(crate) fn lacks_retry_room_for(&self, vbucket: VBucketId) -> bool {
+        self.full_of_retries.iter().filter_map(|id| self.sessions.get(id)).any(|it| it.stage(vbucket).is_live())
+    }
+
     pub(crate) fn has_full_follower(&self) -> bool {
-        !self.full_shares.is_empty() && self.full_shares.keys().any(|id| self.is_open(*id))
+        self.lacks_retry_room()
+            || !self.full_shares.is_empty() && self.full_shares.keys().any(|id| self.is_open(*id))
             || self.full_follower.is_some_and(|full| self.sessions.values().any(|session| session.member == full))
     }
 

@@ -7,6 +7,7 @@ pub(crate) mod block;
 pub(crate) mod kept;
 pub(crate) mod open_block;
 pub(crate) mod pending;
+pub(crate) mod producers;
 pub(crate) mod replies;
 pub(crate) mod reserved;
 pub(crate) mod writers;

@@ -212,11 +212,10 @@ impl Allocator<'_> {
     /// Below a ceiling, the history also keeps half of the remaining room. Groups store their positions after each quarter of the
     /// log, so a sudden larger cut could evict jobs that no record has.
     fn renew_waste(&mut self) {
-        let ShardConfig { memory, shard, shards, .. } = self.config;
+        let ShardConfig { memory, shard, .. } = self.config;
         let kept_bytes = self.memory.value_and_group_bytes(self.config, self.delivery.retained());
         let pinned_bytes = self.memory.arenas.pinned_bytes() + memory.sum_of_others(*shard).pinned_bytes;
-        // An estimate: the other shards do not publish this figure.
-        let producer_bytes = self.memory.producers.bytes() * usize::from(*shards);
+        let producer_bytes = memory.retries().used_bytes();
         let room_bytes = memory.target_bytes().saturating_sub(kept_bytes + pinned_bytes + producer_bytes);
         let history_bytes_min = (room_bytes / 2).max(memory.limit_bytes() / 8);
         let wanted = (kept_bytes.saturating_sub(COVERED_BYTES) / 3).min(room_bytes.saturating_sub(history_bytes_min));

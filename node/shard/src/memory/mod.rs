@@ -2,7 +2,7 @@
 //!
 //! All shards of a node share one [`Budget`](crate::Budget). It covers the arenas (buffers that hold the blocks), the
 //! overhead of each block, the retained values, the consumer groups, and the remembered producers. Retained values may
-//! take a quarter of the budget, and producers an eighth. The records and backlogs of groups have a share of their own.
+//! take a quarter of the budget, and producers a third. The records and backlogs of groups have a share of their own.
 //!
 //! [`free`] makes room when the memory is full, [`ahead`] divides that work, and [`order`] decides which messages give way.
 //!
@@ -15,7 +15,6 @@ pub(crate) mod arena;
 mod free;
 mod order;
 pub(crate) mod producers;
-mod retry_keys;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -85,7 +84,7 @@ impl Memory {
             received: Received::default(),
             order: Order::default(),
             ahead: Ahead::default(),
-            producers: ProducerCounts::new(config.vbuckets, &config.memory),
+            producers: ProducerCounts::new(config.vbuckets, config.memory.retries().clone()),
             has_pending_values: false,
             group_heap_bytes: 0,
             interest_bytes: 0,
@@ -120,7 +119,8 @@ impl Memory {
     pub(crate) fn unevictable_bytes(&self, config: &ShardConfig, own: &Retained) -> usize {
         // The shards of a node have about the same interests.
         let interest_bytes = self.interest_bytes * usize::from(config.shards);
-        self.value_and_group_bytes(config, own) + interest_bytes + self.order.waste_bytes
+        let retry_bytes = config.memory.retries().used_bytes();
+        self.value_and_group_bytes(config, own) + interest_bytes + retry_bytes + self.order.waste_bytes
     }
 
     /// The room for the interests of other nodes at this shard. They may take half of the node's memory, and three quarters

@@ -1,93 +1,93 @@
-//! Limits the memory for deduplication state. Tracks the number of producers per vbucket. When their total exceeds the
-//! limit, chooses a vbucket that must forget a producer.
+//! The memory for deduplication: the producers and retry keys that the replicas of a shard remember.
+//!
+//! All shards share the limits, so a busy vbucket can use the room of idle ones. No entry goes within the retry window. Older
+//! ones stay while their kind takes little memory. When the young ones fill their room, leaders reject new ones
+//! ([`crate::store::retries`]).
 
 use broky_proto::id::{VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
-use broky_replication::{Dedup, Replica};
+use broky_replication::DedupBytes;
 
-use super::retry_keys::RetryKeyCounts;
-use crate::budget::Budget;
+use crate::budget::retries::RetryRoom;
 use crate::logs::Logs;
 use crate::stats::ShardStats;
 
-/// Approximate size of one producer's deduplication state in one vbucket, in bytes.
-const PRODUCER_BYTES: usize = 256;
-/// Number of vbuckets that the shard compares when the deduplication state exceeds its memory limit. Of these, the
-/// vbucket with the most producers forgets one producer.
-const FORGET_AMONG: usize = 8;
+/// A shard publishes its sums in steps of this size, so that a push causes no shared write.
+const PUBLISH_BYTES: usize = 16 << 10;
 
-/// The number of producers in the deduplication state of each vbucket, and the limit for their sum.
+/// The memory of each vbucket's deduplication state.
 #[derive(Debug)]
 pub(crate) struct ProducerCounts {
-    /// Number of remembered producers of each vbucket. The shard updates it with each block that has messages of the
-    /// vbucket.
-    counts: VBucketMap<usize>,
-    sum: usize,
-    sum_max: usize,
-    /// Index of the vbucket at which `next_to_forget` continues its search.
-    search_from: usize,
-    retry_keys: RetryKeyCounts,
+    /// The shard updates it with each block that has messages of the vbucket.
+    sizes: VBucketMap<DedupBytes>,
+    sum: DedupBytes,
+    /// The part of `sum` that the node's total includes.
+    published: DedupBytes,
+    /// The vbuckets that may have entries from before the retry window, the largest one last.
+    aged: Vec<VBucketId>,
+    room: RetryRoom,
 }
 
 impl ProducerCounts {
-    /// Limits the memory for remembered producers to an eighth of the shard's share.
-    pub(crate) fn new(vbuckets: VBucketCount, budget: &Budget) -> Self {
-        let counts = VBucketMap::new(vbuckets, |_| 0);
-        let retry_keys = RetryKeyCounts::new(vbuckets, budget);
-        Self { counts, sum: 0, sum_max: budget.producer_bytes_max() / PRODUCER_BYTES, search_from: 0, retry_keys }
+    pub(crate) fn new(vbuckets: VBucketCount, room: RetryRoom) -> Self {
+        let sizes = VBucketMap::new(vbuckets, |_| DedupBytes::default());
+        Self { sizes, sum: DedupBytes::default(), published: DedupBytes::default(), aged: Vec::new(), room }
     }
 
     /// Counts the producers and the retry keys that a vbucket remembers.
+    #[inline]
     pub(crate) fn count(&mut self, logs: &Logs, vbucket: VBucketId) {
-        let dedup = logs.replica(vbucket).map(Replica::dedup);
-        self.retry_keys.set(vbucket, dedup.map_or(0, |dedup| dedup.retry_keys().count()));
-        let count = dedup.map_or(0, Dedup::len);
+        let size = logs.replica(vbucket).map(|replica| replica.dedup().bytes()).unwrap_or_default();
         // Ignore a vbucket that does not exist. The number can come from a replicated block, and a faulty leader must
         // not crash this follower.
-        let Some(known) = self.counts.get_mut(vbucket) else { return };
-        self.sum = self.sum - std::mem::replace(known, count) + count;
+        if let Some(known) = self.sizes.get_mut(vbucket).filter(|known| **known != size) {
+            let before = std::mem::replace(known, size);
+            self.recount(before, size);
+        }
     }
 
+    fn recount(&mut self, before: DedupBytes, size: DedupBytes) {
+        let Self { sum, published, .. } = self;
+        sum.producers = sum.producers + size.producers - before.producers;
+        sum.keys = sum.keys + size.keys - before.keys;
+        sum.strangers = sum.strangers + size.strangers - before.strangers;
+        if sum.producers.abs_diff(published.producers) + sum.keys.abs_diff(published.keys) >= PUBLISH_BYTES {
+            self.room.recount(std::mem::replace(published, *sum), *sum);
+        }
+    }
+
+    #[inline]
     pub(crate) fn bytes(&self) -> usize {
-        self.sum * PRODUCER_BYTES + self.retry_keys.bytes()
+        self.sum.producers + self.sum.keys + self.sum.strangers
     }
 
-    /// Forgets retry keys until they fit their share of the memory budget.
-    pub(crate) fn forget_retry_keys(&mut self, logs: &mut Logs) {
-        while let Some((vbucket, count)) = self.retry_keys.next_to_forget() {
-            if let Some(replica) = logs.replica_mut(vbucket) {
-                replica.retry_keys_mut().forget_oldest(count);
-            }
+    /// Advances the retry window of each vbucket.
+    pub(crate) fn age(&mut self, logs: &mut Logs, vbuckets: VBucketCount) {
+        self.aged.clear();
+        for vbucket in vbuckets.iter() {
+            let Some(replica) = logs.replica_mut(vbucket) else { continue };
+            replica.age_retries();
+            self.aged.extend(Some(vbucket).filter(|_| !replica.dedup().is_empty()));
             self.count(logs, vbucket);
         }
+        self.aged.sort_by_key(|vbucket| self.sizes.at(*vbucket).producers + self.sizes.at(*vbucket).keys);
     }
 
-    /// Forgets producers until the deduplication state fits its share of the memory budget.
-    pub(crate) fn forget_producers(&mut self, logs: &mut Logs, stats: &mut ShardStats) {
-        while let Some(vbucket) = self.next_to_forget() {
-            if !logs.replica_mut(vbucket).is_some_and(Replica::forget_producer) {
-                return;
-            }
-            stats.forgotten_producers += 1;
-            self.count(logs, vbucket);
-        }
+    /// Whether [`ProducerCounts::forget_old`] has work.
+    #[inline]
+    pub(crate) fn must_forget(&self) -> bool {
+        !self.aged.is_empty() && (self.room.has_excess_keys() || self.room.has_excess_producers())
     }
 
-    /// Chooses a vbucket that must drop the deduplication state of one producer. `None` while the state of all vbuckets
-    /// fits the memory limit.
-    ///
-    /// Each call compares the next [`FORGET_AMONG`] vbuckets that have producers, in round-robin order, and picks the
-    /// one with the most producers. Plain round-robin would also pick a vbucket with a single producer, which may still
-    /// be active and need its state for retries.
-    fn next_to_forget(&mut self) -> Option<VBucketId> {
-        if self.sum <= self.sum_max {
-            return None;
-        }
-        let (later, earlier) = (self.counts.iter().skip(self.search_from), self.counts.iter().take(self.search_from));
-        let remembering = later.chain(earlier).filter(|(_, count)| **count > 0);
-        let few: Vec<(VBucketId, usize)> =
-            remembering.take(FORGET_AMONG).map(|(vbucket, count)| (vbucket, *count)).collect();
-        self.search_from = few.last().map_or(0, |(vbucket, _)| usize::from(vbucket.0) + 1);
-        few.into_iter().max_by_key(|(_, count)| *count).map(|(vbucket, _)| vbucket)
+    /// Forgets a bounded number of entries from before the retry window.
+    pub(crate) fn forget_old(&mut self, logs: &mut Logs, stats: &mut ShardStats) {
+        let Some(vbucket) = self.aged.pop() else { return };
+        let Some(dedup) = logs.replica_mut(vbucket).map(|replica| replica.dedup_mut()) else { return };
+        let before = dedup.len();
+        let may_have_more = self.room.has_excess_keys() && dedup.forget_old_keys()
+            || self.room.has_excess_producers() && dedup.forget_old_producers();
+        stats.forgotten_producers += (before - dedup.len()) as u64;
+        self.aged.extend(Some(vbucket).filter(|_| may_have_more));
+        self.count(logs, vbucket);
     }
 }

@@ -82,8 +82,9 @@ impl Shard {
             }
             to_leader::Frame::Ack(ack) => {
                 self.leading.set_full_shares(id, &ack);
-                if let Some(follower) = ack.room.map(Room::decode) {
-                    let report = Report { follower, leader: self.room() };
+                if let Some(room) = ack.room {
+                    self.leading.set_retry_room(id, room.lacks_retry_room);
+                    let report = Report { follower: Room::decode(room), leader: self.room() };
                     self.leading.set_report(id, report, &self.cluster);
                 }
                 self.retainer().handle_shortage(&ack)?;

@@ -113,6 +113,7 @@ impl Shard {
             Some(Chore::AnswerPull(id, pull)) => self.poster().answer_pull(cluster_ns, id, pull, out),
             Some(Chore::SendValues(id)) => self.send_values(id, out),
             Some(Chore::FreeValues) => self.free_dropped_values(out),
+            Some(Chore::ForgetProducers) => self.forget_old_producers(out),
             Some(Chore::MakeRoom) => self.allocator().make_room(out),
             Some(Chore::Delivery) => {
                 self.delivery.step(&mut out.woken_parts);

@@ -12,6 +12,7 @@ use broky_proto::wire::{self, Push};
 use bytes::Bytes;
 
 use super::Shard;
+use crate::chores::Chore;
 use crate::ids::Ticket;
 use crate::logs::open_block::Sealed;
 use crate::logs::writers::SetId;
@@ -111,7 +112,9 @@ impl Shard {
             return;
         }
         let pushed_before = self.stats.pushed_messages;
-        let mut storing = self.store().begin(value_limit, now, request, push, ticket);
+        let other_form =
+            push.other_form.map(|(producer, sequence)| Box::new(Push { producer, sequence, ..push.clone() }));
+        let mut storing = self.store().begin(value_limit, now, request, (push, other_form.as_deref()), ticket);
         while let Some((vbucket, run)) = self.store().store_runs(&mut storing) {
             self.store_each(&mut storing, run, vbucket, out);
         }
@@ -211,10 +214,28 @@ impl Shard {
     /// acknowledges the frames that leaders have sent.
     fn advance(&mut self, out: &mut Outbox) {
         self.deliver_committed(out);
-        self.memory.producers.forget_producers(&mut self.logs, &mut self.stats);
-        self.memory.producers.forget_retry_keys(&mut self.logs);
+        self.defer_forgetting(out);
         self.allocator().enforce_budget(out);
         self.follower().acknowledge(out);
+    }
+
+    /// Advances the retry window. Call this in pauses of at least [`broky_replication::retry_window_step`].
+    pub fn age_retries(&mut self, out: &mut Outbox) {
+        self.memory.producers.age(&mut self.logs, self.config.vbuckets);
+        self.defer_forgetting(out);
+    }
+
+    pub(super) fn forget_old_producers(&mut self, out: &mut Outbox) {
+        self.memory.producers.forget_old(&mut self.logs, &mut self.stats);
+        self.publish_usage();
+        self.defer_forgetting(out);
+    }
+
+    #[inline]
+    fn defer_forgetting(&mut self, out: &mut Outbox) {
+        if self.memory.producers.must_forget() {
+            self.chores.defer_once(Chore::ForgetProducers, out);
+        }
     }
 
     fn handle_sealed(&mut self, set: SetId, mut sealed: Sealed, out: &mut Outbox) {

@@ -15,6 +15,7 @@ use prost::Message as _;
 use super::Shard;
 use crate::logs::block::{origins_of, part_of};
 use crate::logs::open_block::Sealed;
+use crate::logs::producers::decode_part;
 use crate::outbox::Outbox;
 use crate::saved::{
     Head, InvalidRecords, Loaded, SavedLog, SavedRecord, Survey, decode_origin, record_of, state_records,
@@ -54,7 +55,9 @@ impl Shard {
     #[must_use]
     pub fn saved_size(&self) -> Size {
         let core = self.delivery.retained().bytes() + self.memory.producers.bytes() + self.memory.group_heap_bytes;
-        Size { core_bytes: core as u64, history_bytes: (self.memory.used_bytes(&self.delivery) - core) as u64 }
+        // A retry key takes up to a quarter more in a file.
+        let core_bytes = (core + self.memory.producers.bytes() / 4) as u64;
+        Size { core_bytes, history_bytes: (self.memory.used_bytes(&self.delivery) - core) as u64 }
     }
 
     /// Begins to load the replicas that `trust` admits. `survey` has seen all records. Add the state, the history with its oldest
@@ -98,6 +101,14 @@ impl Loader<'_> {
             return self.add_block(&head, body, out).ok_or(InvalidRecords);
         }
         let id = self.vbucket(head.vbucket.into()).ok_or(InvalidRecords)?;
+        if let Some(part) = &head.producers {
+            let part = decode_part(part).map_err(|_| InvalidRecords)?;
+            if let Some(replica) = self.shard.logs.replica_mut(id) {
+                replica.dedup_mut().merge(part);
+            }
+            self.shard.memory.producers.count(&self.shard.logs, id);
+            return Ok(());
+        }
         match head.log {
             Some(log) => self.add_log(id, log, out).ok_or(InvalidRecords)?,
             None if self.missing.at(id).is_some() => self.shard.retainer().retain(body, out),

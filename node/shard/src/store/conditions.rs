@@ -172,7 +172,7 @@ impl Store<'_> {
     }
 }
 
-fn shadow_of(message: Numbered) -> Numbered {
+pub(super) fn shadow_of(message: Numbered) -> Numbered {
     Numbered { producer: ProducerId(message.producer.0 ^ SHADOW_MASK), epoch: ProducerEpoch(0), ..message }
 }
 

@@ -6,6 +6,7 @@ pub(crate) mod early;
 pub(crate) mod gates;
 pub(crate) mod held;
 mod push;
+pub(crate) mod retries;
 pub(crate) mod unread;
 
 use self::early::EarlyRejections;

@@ -33,6 +33,8 @@ pub(crate) struct Storing<'a> {
     pub(super) now: PushTime,
     pub(super) request: &'a [u8],
     pub(super) push: &'a Push,
+    /// The request, and the same under its [other identity](Push::other_form). `None` when it needs no [`Store::admit_identity`].
+    pub(super) forms: Option<(&'a Push, Option<&'a Push>)>,
     /// The messages at which [`Store::store_runs`] continues.
     rest: &'a [wire::Entry],
     /// The reply that waits for the request's blocks; `None` when the producer does not wait for the commit.
@@ -78,7 +80,7 @@ impl Store<'_> {
         value_limit: ValueLimit,
         now: PushTime,
         request: &'a [u8],
-        push: &'a Push,
+        (push, other_form): (&'a Push, Option<&'a Push>),
         ticket: Ticket,
     ) -> Storing<'a> {
         let reply = match push.acks {
@@ -89,7 +91,8 @@ impl Store<'_> {
         let conditions = push.has_conditions.then(|| self.begin_conditions(request, rest));
         let is_gated = value_limit == ValueLimit::Enforced && self.admission.gates.want_any(request, rest);
         let has_limits = is_gated || push.has_retained;
-        Storing { now, request, push, rest, reply, value_limit, is_gated, has_limits, outcome, conditions }
+        let forms = self.minds_identity(push).then_some((push, other_form));
+        Storing { now, request, push, forms, rest, reply, value_limit, is_gated, has_limits, outcome, conditions }
     }
 
     /// Stores the remaining messages of a request, run by run. Stops at a run that needs the slow path, and returns
@@ -105,7 +108,10 @@ impl Store<'_> {
             storing.outcome.messages += u32::try_from(run.len()).unwrap_or(u32::MAX);
             if let Some(epoch) = push.epochs.get(at).filter(|epoch| !self.leads_in(vbucket, **epoch)) {
                 self.reject_run(storing, run, *epoch, vbucket);
-            } else if self.needs_checks(storing, run) || !self.store_run(storing, run, vbucket) {
+                continue;
+            }
+            let is_admitted = storing.forms.is_none() || self.admit_identity(storing, run, vbucket);
+            if is_admitted && (self.needs_checks(storing, run) || !self.store_run(storing, run, vbucket)) {
                 storing.rest = rest;
                 return Some((vbucket, run));
             }
@@ -126,8 +132,9 @@ impl Store<'_> {
     #[cold]
     fn reject_run(&mut self, storing: &mut Storing<'_>, run: &[wire::Entry], epoch: Epoch, vbucket: VBucketId) {
         self.stats.rejected_messages += run.len() as u64;
+        let push = storing.forms.map_or(storing.push, |(own, _)| own);
         for entry in run {
-            let is_noted = self.note_early(storing.push, entry, epoch, vbucket);
+            let is_noted = self.note_early(push, entry, epoch, vbucket);
             let refused = if is_noted { exception(entry.index, Append::NotLeader) } else { Some(forgotten(entry)) };
             storing.outcome.exceptions.extend(refused);
         }

@@ -22,6 +22,7 @@ mod order;
 mod outcomes;
 mod pair;
 mod reader;
+mod retries;
 mod returns;
 mod room;
 mod router;

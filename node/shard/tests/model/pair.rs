@@ -32,6 +32,8 @@ pub(crate) struct Pair {
     pub(crate) loses_values: bool,
     /// Whether the leader's relay sends nothing.
     pub(crate) is_relay_stalled: bool,
+    /// The number of retry keys in each `Synced` that the leader has sent.
+    pub(crate) synced_keys: Vec<usize>,
     cluster: Cluster,
     members: [Member; 2],
     relay: RelayId,
@@ -68,6 +70,7 @@ impl Pair {
             is_old: false,
             loses_values: false,
             is_relay_stalled: false,
+            synced_keys: Vec::new(),
             cluster,
             members,
             relay,
@@ -210,6 +213,9 @@ impl Pair {
                 let mut frame = decode_to_follower(body(&frame)).unwrap();
                 if let (true, FromLeader::Ping(ping)) = (self.loses_values, &mut frame) {
                     ping.values.clear();
+                }
+                if let FromLeader::Synced(synced) = &frame {
+                    self.synced_keys.push(synced.vbuckets.iter().map(|it| it.retry_keys.len() / 3).sum());
                 }
                 self.other.handle_to_follower(self.now, InboundId(0), frame, at_other).unwrap();
                 self.other.flush(at_other);

@@ -108,8 +108,9 @@ fn record_worker_counters(workers: &[WorkerStats]) {
         .help("Retried messages that were stored already. Rising: publishers lose their connections or time out.");
     counter("broky_push_rejected_messages_total", sum(|w| w.shard.rejected_messages))
         .help("Messages refused by a vbucket. Rising: look at the ISR, then for producers that share an id.");
-    counter("broky_push_producers_forgotten_total", sum(|w| w.shard.forgotten_producers))
-        .help("Producers forgotten for want of memory: their retries may be stored twice. Rising: raise --memory.");
+    counter("broky_push_producers_forgotten_total", sum(|w| w.shard.forgotten_producers)).help(
+        "Producers and retry keys forgotten after their two minutes. To recognise later retries, raise --memory.",
+    );
     counter("broky_log_blocks_total", sum(|w| w.shard.blocks))
         .help("Blocks committed. Messages per block tell how well load is batched.");
     counter("broky_log_block_bytes_total", sum(|w| w.shard.block_bytes)).help("Bytes of the blocks committed.");

@@ -119,6 +119,7 @@ impl Admin {
         for (cause, total) in [
             (Cause::Values, sum(|it| it.shard.values_full_messages)),
             (Cause::Groups, sum(|it| it.shard.records_full_messages)),
+            (Cause::Retries, sum(|it| it.shard.retries_full_messages)),
             (Cause::Copies, sum(|it| it.shard.declined_copies)),
             (Cause::QueueFull, sum(|it| it.shard.backlog_full_messages)),
             (Cause::SlowReaders, sum(|it| it.delivery.eviction_gaps + it.delivery.slow_ended)),

@@ -16,7 +16,7 @@ use super::query::Query;
 use super::read::{RequestBody, check_encoding, read_body};
 use super::values::etag;
 use crate::gateway::batch::Batch;
-use crate::gateway::retry_key::Content;
+use crate::gateway::retry_key::{Kind, Numbers, RetryKey};
 use crate::gateway::trace::trace_of;
 use crate::threads::Cell;
 use crate::worker::{Held, Session};
@@ -160,20 +160,20 @@ pub(super) async fn push(
 ) -> Result<PushResponse, Refusal> {
     let turn = session.push_turn().await;
     let body = read_body(session, body, too_large).await?;
-    let content = if let Repeats::ByKey(key) = &repeats { Some(Content::new(key.as_bytes())) } else { None };
-    let mut batch = Batch::new(session, trace_of(headers), content);
+    let retry_key = repeats.retry_key(session, Kind::Http, body.len()).await?;
+    let mut batch = Batch::new(session, trace_of(headers), retry_key);
     // The body counts for the batch during the next wait.
     messages(body.clone(), &mut batch)?;
     if batch.has_terms() {
         session.check_upgraded().await?;
     }
     drop(body);
-    let (producer_id, sequence) = repeats.numbers(&batch, session);
+    let ((ProducerId(producer_id), Sequence(sequence)), other_form) = repeats.numbers(batch.retry_key());
     let request = batch.finish(&PushRequest { producer_id, sequence, want_positions: true, ..PushRequest::default() });
-    let Repeats::BySequence { producer, .. } = repeats else { return turn.push(request).await };
+    let Repeats::BySequence { producer, .. } = repeats else { return turn.push(request, other_form).await };
     let request = session.counted(request);
     let attempt = async || {
-        let response = turn.push(request.clone()).await?;
+        let response = turn.push(request.clone(), None).await?;
         if response.outcomes.iter().any(|it| it.kind() != OutcomeKind::Committed) {
             session.forget_failures(ProducerId(producer)).await;
         }
@@ -216,16 +216,23 @@ impl Repeats {
         }
     }
 
-    /// The producer id and the first sequence of a batch.
-    fn numbers(&self, batch: &Batch, session: &Session) -> (u64, u64) {
-        match (self, batch.content().map(Content::producer)) {
-            (Self::BySequence { producer, sequence }, _) => (*producer, *sequence),
-            (_, None) => (0, 0),
-            (_, Some(producer)) if batch.len() == 1 && session.knows_retry_keys() => {
-                (producer, Sequence::of_retry_key(0).0)
-            }
-            // The messages of a batch must keep their order, as those of a producer do.
-            (_, Some(producer)) => (producer, 1),
+    /// `None` without an `Idempotency-Key`.
+    pub(super) async fn retry_key(
+        &self,
+        session: &Session,
+        kind: Kind<'_>,
+        request_bytes: usize,
+    ) -> Result<Option<RetryKey>, Refusal> {
+        let Self::ByKey(key) = self else { return Ok(None) };
+        session.await_retry_keys(request_bytes).await?;
+        Ok(Some(RetryKey::new(session, kind, key.as_bytes())))
+    }
+
+    /// See [`RetryKey::numbers`]. `retry_key` has seen the messages.
+    pub(super) fn numbers(&self, retry_key: Option<&RetryKey>) -> (Numbers, Option<Numbers>) {
+        match self {
+            Self::BySequence { producer, sequence } => ((ProducerId(*producer), Sequence(*sequence)), None),
+            Self::ByKey(_) | Self::Unrecognised => retry_key.map(RetryKey::numbers).unwrap_or_default(),
         }
     }
 }

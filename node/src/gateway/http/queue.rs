@@ -17,7 +17,7 @@ use super::json::Json;
 use super::push::{Repeats, envelope};
 use super::query::Query;
 use super::read::{RequestBody, check_encoding, read_body};
-use crate::gateway::retry_key::producer_of;
+use crate::gateway::retry_key::Kind;
 use crate::gateway::trace::{add_trace, trace_of};
 use crate::worker::Session;
 
@@ -51,13 +51,12 @@ pub(super) async fn enqueue(
     check_encoding(headers)?;
     message.payload = read_body(session, body, ErrorCode::MessageTooLarge).await?;
     // A retry has another trace, so the caller's id must not depend on it.
-    let (caller_id, sequence) = caller(repeats, &job.encode_to_vec(), std::slice::from_ref(&message));
+    let numbered = numbered(session, &repeats, &job.encode_to_vec(), Some(&message)).await?;
     let bytes_max = session.topology().borrow().message_bytes_max as usize;
     add_trace(&mut message, &trace_of(headers), bytes_max.saturating_sub(GROUP_NAME_BYTES_MAX));
     let new_jobs = vec![NewJob { message: Some(message), ..job }];
     let action = JobsAction::Enqueue.into();
-    order(session, JobsRequest { group, action, new_jobs, is_queue, caller_id, sequence, ..JobsRequest::default() })
-        .await
+    order(session, JobsRequest { group, action, new_jobs, is_queue, ..numbered }).await
 }
 
 /// Cancels the job with a name.
@@ -71,9 +70,9 @@ pub(super) async fn cancel(
     let repeats = Repeats::of(&mut query, headers)?;
     query.finish("name, producer and sequence")?;
     let name = name.ok_or_else(|| Failure::malformed("give the name of the job"))?;
-    let (caller_id, sequence) = caller(repeats, name.as_bytes(), &[]);
+    let numbered = numbered(session, &repeats, name.as_bytes(), None).await?;
     let action = JobsAction::Cancel.into();
-    order(session, JobsRequest { group, action, name, caller_id, sequence, ..JobsRequest::default() }).await
+    order(session, JobsRequest { group, action, name, ..numbered }).await
 }
 
 /// Counts the jobs in each state.
@@ -151,14 +150,21 @@ fn schedule(query: &mut Query) -> Result<Option<Schedule>, Failure> {
     }))
 }
 
-/// The caller's id and sequence. An `Idempotency-Key` counts together with the request's `terms` and `messages`.
-fn caller(repeats: Repeats, terms: &[u8], messages: &[Message]) -> (u64, u64) {
-    match repeats {
-        Repeats::Unrecognised => (0, 0),
-        Repeats::BySequence { producer, sequence } => (producer, sequence),
-        // The value of a header has no line break.
-        Repeats::ByKey(key) => (producer_of(&[key.as_bytes(), b"\n", terms].concat(), messages), 1),
+/// A request with the caller's id and sequence. An `Idempotency-Key` counts together with `terms` and `message`.
+async fn numbered(
+    session: &Session,
+    repeats: &Repeats,
+    terms: &[u8],
+    message: Option<&Message>,
+) -> Result<JobsRequest, Refusal> {
+    let mut retry_key =
+        repeats.retry_key(session, Kind::Order(terms), message.map_or(0, |it| it.payload.len())).await?;
+    if let (Some(retry_key), Some(message)) = (&mut retry_key, message) {
+        retry_key.add_message(message);
     }
+    let ((caller, sequence), other) = repeats.numbers(retry_key.as_ref());
+    let other_caller_id = other.map_or(0, |(caller, _)| caller.0);
+    Ok(JobsRequest { caller_id: caller.0, other_caller_id, sequence: sequence.0, ..JobsRequest::default() })
 }
 
 /// Sends an enqueue or a cancellation, and answers with its only outcome.

@@ -102,8 +102,13 @@ impl Session {
     }
 
     /// A hash of the subject of the user's signed token. Zero for each other user.
-    pub(crate) fn subject_hash(&self) -> u32 {
-        self.user.subject_hash()
+    pub(crate) fn subject(&self) -> u64 {
+        self.user.signed_subject()
+    }
+
+    /// `None` unless a retry may span an upgrade from 0.7.0.
+    pub(crate) fn older_retries(&self) -> Option<super::OlderRetries> {
+        self.worker.older_retries()
     }
 
     /// Whether all nodes have this feature level.
@@ -113,11 +118,6 @@ impl Session {
 
     pub(crate) fn vbuckets(&self) -> VBucketCount {
         self.worker.shard.read().config().vbuckets
-    }
-
-    /// Whether all nodes keep retry keys apart from producers.
-    pub(crate) fn knows_retry_keys(&self) -> bool {
-        self.worker.peers.borrowed_map().level() >= Level::RETRY_KEYS
     }
 
     /// Counts memory that a gateway holds for a subscription.

@@ -141,7 +141,7 @@ impl<R: Requests> PushCall<R> {
             let Some(request) = ready!(self.requests.poll_request(cx)?) else { return Poll::Ready(Ok(())) };
             let bytes = request.len();
             let Session { worker, user, gauge, .. } = &self.session;
-            let ticket = worker.push_as(user, gauge, request, Some(&mut self.intake))?;
+            let ticket = worker.push_as(user, gauge, (request, None), Some(&mut self.intake))?;
             self.in_flight.push_back((ticket, bytes));
             taken += bytes;
             self.in_flight_bytes += bytes;

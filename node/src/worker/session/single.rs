@@ -9,7 +9,9 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use broky_proto::error::Refusal;
+use broky_proto::id::{ProducerId, Sequence};
 use broky_proto::v1::{ErrorCode, Outcome, OutcomeKind, PushResponse};
+use broky_ring::level::Level;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 
@@ -33,7 +35,21 @@ impl Session {
     pub(crate) async fn push_one(&self, mut requests: impl Requests) -> Result<Option<PushResponse>, Refusal> {
         let turn = self.push_turn().await;
         let Some(request) = requests.next().await.transpose()? else { return Ok(None) };
-        turn.push(request).await.map(Some)
+        turn.push(request, None).await.map(Some)
+    }
+
+    /// Waits briefly until a new cluster has its feature level, which decides the identity of a retry key. Meanwhile the
+    /// request counts as still arriving.
+    pub(crate) async fn await_retry_keys(&self, request_bytes: usize) -> Result<(), Refusal> {
+        let mut arrival = self.arrival();
+        for _ in 0..LEVEL_LOOKS_MAX {
+            if self.has_level(Level::RETRY_KEYS) {
+                return Ok(());
+            }
+            arrival.note_buffered(request_bytes)?;
+            tokio::time::sleep(LEVEL_PAUSE).await;
+        }
+        Err(Refusal::new(ErrorCode::NotReady, "a retry key needs 0.6.0 on all nodes: finish the upgrade"))
     }
 
     /// Waits while the user exceeds its rate limit. Read the request only after that, so that flow control stops the client.
@@ -53,27 +69,19 @@ impl PushTurn {
         &self.0
     }
 
-    /// Waits briefly until all nodes know retry keys. Meanwhile the request counts as still arriving.
-    pub(crate) async fn await_retry_keys(&self, request_bytes: usize) -> Result<(), Refusal> {
-        let mut arrival = self.0.arrival();
-        for _ in 0..LEVEL_LOOKS_MAX {
-            if self.0.knows_retry_keys() {
-                return Ok(());
-            }
-            arrival.note_buffered(request_bytes)?;
-            tokio::time::sleep(LEVEL_PAUSE).await;
-        }
-        Err(Refusal::new(ErrorCode::NotReady, "a retry_key needs 0.6.0 on all nodes: finish the upgrade"))
-    }
-
-    /// Pushes an encoded `PushRequest`.
-    pub(crate) async fn push(&self, request: Bytes) -> Result<PushResponse, Refusal> {
+    /// Pushes an encoded `PushRequest`. See [`Push::other_form`](broky_proto::wire::Push::other_form).
+    pub(crate) async fn push(
+        &self,
+        request: Bytes,
+        other_form: Option<(ProducerId, Sequence)>,
+    ) -> Result<PushResponse, Refusal> {
         let Session { worker, user, gauge, .. } = &self.0;
         if let Some(meter) = user.meter.as_ref().filter(|meter| meter.has_rate()) {
             meter.note_pushed(Instant::now(), request.len());
         }
         self.0.check_token()?;
-        let mut ticket = worker.push_as(user, gauge, request, None).map_err(|refusal| self.0.dismiss(refusal))?;
+        let mut ticket =
+            worker.push_as(user, gauge, (request, other_form), None).map_err(|refusal| self.0.dismiss(refusal))?;
         let cuts = worker.clients.service.cuts();
         let answered = poll_fn(|cx| match ticket.poll(cx) {
             Poll::Pending if worker.clients.service.is_cut_since(cuts) => Poll::Ready(None),

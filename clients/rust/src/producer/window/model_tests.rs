@@ -99,15 +99,15 @@ impl Model {
                 Verdict::Forgotten => panic!("no producer is forgotten here"),
                 Verdict::TooLow => return rejected(index, ErrorCode::SequenceTooLow),
                 Verdict::OutOfSequence => {
-                    dedup.refused(name, end);
+                    dedup.refused(name);
                     return rejected(index, ErrorCode::OutOfSequence);
                 }
                 Verdict::New if refuse >> vbucket & 1 == 1 => {
-                    dedup.refused(name, end);
+                    dedup.refused(name);
                     return rejected(index, ErrorCode::NotEnoughReplicas);
                 }
                 Verdict::New if self.room == Some(0) => {
-                    dedup.refused(name, end);
+                    dedup.refused(name);
                     return rejected(index, ErrorCode::BacklogFull);
                 }
                 Verdict::New => {
@@ -133,7 +133,7 @@ impl Model {
             }
             let (dedup, name) = (self.dedup.entry(message.key[0]).or_default(), name(request, index));
             if !matches!(dedup.check(name), Verdict::Duplicate(_)) {
-                dedup.refused(name, Offset(self.stored.len() as u64));
+                dedup.refused(name);
             }
             rejected(index, ErrorCode::Overloaded)
         });

@@ -59,7 +59,7 @@ pub(super) enum Method {
 
 /// One call, with the facts from its headers.
 enum Call {
-    Push { turn: PushTurn, trace: Vec<(String, Bytes)> },
+    Push { turn: PushTurn, trace: Vec<(String, Bytes)>, is_repeat: bool },
     Ask { session: Session, timeout: Option<Duration> },
     Subscribe { session: Session, agent: String, opened: mpsc::SyncSender<Batches> },
 }
@@ -103,7 +103,8 @@ async fn serve_push(
     request: Request<Received>,
     shape: Shape,
 ) -> Result<Response<StandardBody>, Refusal> {
-    let call = Call::Push { turn: session.push_turn().await, trace: trace_of(request.headers()) };
+    let is_repeat = request.headers().contains_key("grpc-previous-rpc-attempts");
+    let call = Call::Push { turn: session.push_turn().await, trace: trace_of(request.headers()), is_repeat };
     call.serve(session, request, shape).await
 }
 
@@ -166,12 +167,14 @@ impl PubSub for Call {
     type SubscribeStream = stream::Empty<Result<Batch, Status>>;
 
     async fn push(&self, request: tonic::Request<PushRequest>) -> Answer<PushResponse> {
-        let Self::Push { turn, trace } = self else { wrong_kind() };
+        let Self::Push { turn, trace, is_repeat } = self else { wrong_kind() };
+        push::check_repeat(*is_repeat, &request.get_ref().retry_key)?;
         push::push(turn, request.into_inner(), trace).await.map(tonic::Response::new)
     }
 
     async fn push_batch(&self, request: tonic::Request<PushBatchRequest>) -> Answer<PushResponse> {
-        let Self::Push { turn, trace } = self else { wrong_kind() };
+        let Self::Push { turn, trace, is_repeat } = self else { wrong_kind() };
+        push::check_repeat(*is_repeat, &request.get_ref().retry_key)?;
         push_batch::push(turn, request.into_inner(), trace).await.map(tonic::Response::new)
     }
 

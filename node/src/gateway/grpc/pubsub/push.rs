@@ -1,16 +1,15 @@
 //! `PubSub.Push`: one message, whose outcome is the status of the call.
 
 use broky_proto::error::{RETRY_KEY_REUSED_REASON, Refusal};
-use broky_proto::id::Sequence;
+use broky_proto::id::{ProducerId, Sequence};
 use broky_proto::pubsub_v1::{PushRequest, PushResponse};
 use broky_proto::v1::{self, ErrorCode, OutcomeKind};
-use broky_ring::level::Level;
 use bytes::Bytes;
 use prost::Message as _;
 use tonic::Status;
 
 use super::status_of;
-use crate::gateway::retry_key::producer_of;
+use crate::gateway::retry_key::{Kind, Numbers, RetryKey};
 use crate::gateway::trace::add_trace;
 use crate::worker::{PushTurn, Session};
 
@@ -22,30 +21,27 @@ pub(super) async fn push(
     trace: &[(String, Bytes)],
 ) -> Result<PushResponse, Status> {
     let has_key = !request.retry_key.is_empty();
-    let encoded = encode(turn.session(), request, trace).map_err(|refusal| status_of(&refusal))?;
     if has_key {
-        turn.await_retry_keys(encoded.len()).await.map_err(|refusal| status_of(&refusal))?;
+        accept_key(turn.session(), &request.retry_key, request.encoded_len()).await?;
     }
-    let mut response = turn.push(encoded).await.map_err(|refusal| status_of(&refusal))?;
+    let (encoded, other_form) = encode(turn.session(), request, trace);
+    let mut response = turn.push(encoded, other_form).await.map_err(|refusal| status_of(&refusal))?;
     let Some(outcome) = response.outcomes.pop() else { unreachable!("a message has an outcome") };
     answer(outcome, has_key)
 }
 
-fn encode(session: &Session, request: PushRequest, trace: &[(String, Bytes)]) -> Result<Bytes, Refusal> {
+/// The encoded request, and the numbers that an earlier attempt may have had.
+fn encode(session: &Session, request: PushRequest, trace: &[(String, Bytes)]) -> (Bytes, Option<Numbers>) {
     let (mut message, retry_key) = message_of(request);
-    let mut request = v1::PushRequest::default();
-    if !retry_key.is_empty() {
-        check_key(&retry_key)?;
-        (request.producer_id, request.sequence) = numbers(session.user_name(), &retry_key, &message);
-        // The subjects of a table share these numbers while a node of 0.6.0 runs. With the epoch, a leader finds either form.
-        request.producer_epoch = session.subject_hash();
-        if request.producer_epoch != 0 && session.has_level(Level::PUBSUB) {
-            request.producer_id ^= u64::from(request.producer_epoch);
-        }
-    }
+    let numbers = (!retry_key.is_empty()).then(|| {
+        let mut retry_key = RetryKey::new(session, Kind::Message(&message), retry_key.as_bytes());
+        retry_key.add_message(&message);
+        retry_key.numbers()
+    });
+    let ((ProducerId(producer_id), Sequence(sequence)), other_form) = numbers.unwrap_or_default();
     add_trace(&mut message, trace, session.topology().borrow().message_bytes_max as usize);
-    request.messages.push(message);
-    Ok(request.encode_to_vec().into())
+    let request = v1::PushRequest { messages: vec![message], producer_id, sequence, ..v1::PushRequest::default() };
+    (request.encode_to_vec().into(), other_form)
 }
 
 /// The message, and its retry key.
@@ -55,28 +51,23 @@ pub(super) fn message_of(request: PushRequest) -> (v1::Message, String) {
     (v1::Message { key, key_partition, payload, headers, retain, ttl_ms, ..v1::Message::default() }, retry_key)
 }
 
-pub(super) fn check_key(retry_key: &str) -> Result<(), Refusal> {
+/// Checks a retry key, and waits until the cluster can take it.
+pub(super) async fn accept_key(session: &Session, retry_key: &str, request_bytes: usize) -> Result<(), Status> {
     if retry_key.len() > RETRY_KEY_BYTES_MAX {
         let reason = format!("the retry_key has {} bytes; the limit is {RETRY_KEY_BYTES_MAX}", retry_key.len());
-        return Err(Refusal::new(ErrorCode::LimitExceeded, reason));
+        return Err(status_of(&Refusal::new(ErrorCode::LimitExceeded, reason)));
     }
-    Ok(())
+    session.await_retry_keys(request_bytes).await.map_err(|refusal| status_of(&refusal))
 }
 
-/// The producer id and the sequence. All nodes must compute the same ones, also during an upgrade.
-///
-/// A retry key counts for one user, key and key_partition. Another key can have another vbucket, which does not know the retry key.
-fn numbers(user: &str, retry_key: &str, message: &v1::Message) -> (u64, u64) {
-    let scope = v1::Message {
-        key: message.key.clone(),
-        key_partition: message.key_partition.clone(),
-        payload: Bytes::copy_from_slice(user.as_bytes()),
-        ..v1::Message::default()
-    };
-    // No HTTP header has a line end, so this id differs from that of each `Idempotency-Key`.
-    let producer = producer_of(&[b"\n", retry_key.as_bytes()].concat(), &[scope]);
-    let [a, b, c, d, ..] = producer_of(b"", std::slice::from_ref(message)).to_le_bytes();
-    (producer, Sequence::of_retry_key(u32::from_le_bytes([a, b, c, d])).0)
+/// Refuses a push without a retry key that gRPC repeats by itself. The caller never learns of that repeat.
+pub(super) fn check_repeat(is_repeat: bool, retry_key: &str) -> Result<(), Status> {
+    if is_repeat && retry_key.is_empty() {
+        return Err(Status::unknown(
+            "gRPC has repeated this push, and an earlier attempt may be stored; with a retry_key, a repeat is safe",
+        ));
+    }
+    Ok(())
 }
 
 fn answer(outcome: v1::Outcome, has_key: bool) -> Result<PushResponse, Status> {
@@ -101,12 +92,6 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-
-    #[test]
-    fn numbers_of_a_retry_key_never_change() {
-        let message = v1::Message { key: "k".into(), payload: "p".into(), ..v1::Message::default() };
-        assert_eq!(numbers("shop", "order-17", &message), (0xc070_5a67_d7d3_cb0a, 0xf3b5_9e27_25dc_ebf2));
-    }
 
     #[test]
     fn unknown_outcome_invites_a_retry_only_with_a_key() {

@@ -6,16 +6,16 @@
 //! A vbucket remembers only a few ranges of a producer's sequences. So the messages are numbered in the order of their vbuckets.
 
 use broky_proto::error::{RETRY_KEY_REUSED_REASON, Refusal};
-use broky_proto::id::{Sequence, Token};
+use broky_proto::id::Token;
 use broky_proto::pubsub_v1::{PushBatchRequest, PushRequest, PushResponse};
 use broky_proto::v1::{self, ErrorCode, Outcome, OutcomeKind};
 use bytes::Bytes;
 use tonic::{Code, Status};
 
-use super::push::{check_key, message_of};
+use super::push::{accept_key, message_of};
 use super::status_of;
 use crate::gateway::batch::Batch;
-use crate::gateway::retry_key::Content;
+use crate::gateway::retry_key::{Kind, Numbers, RetryKey};
 use crate::worker::{PushTurn, Session};
 
 const STORED_METADATA: &str = "broky-stored";
@@ -29,8 +29,13 @@ pub(super) async fn push(
     trace: &[(String, Bytes)],
 ) -> Result<PushResponse, Status> {
     let has_key = !request.retry_key.is_empty();
-    let (encoded, places) = encode(turn.session(), request, trace).map_err(|refusal| status_of(&refusal))?;
-    let response = turn.push(encoded).await.map_err(|refusal| status_of(&refusal))?;
+    if has_key {
+        let payload_bytes = request.messages.iter().map(|message| message.payload.len()).sum();
+        accept_key(turn.session(), &request.retry_key, payload_bytes).await?;
+    }
+    let Encoded { request, other_form, places } =
+        encode(turn.session(), request, trace).map_err(|refusal| status_of(&refusal))?;
+    let response = turn.push(request, other_form).await.map_err(|refusal| status_of(&refusal))?;
     let mut unproven = Outcome { reason: UNPROVEN.to_owned(), ..Outcome::default() };
     unproven.set_code(ErrorCode::SequenceForgotten);
     let mut outcomes: Vec<_> = places.into_iter().zip(outcomes_of(&response, &unproven)).collect();
@@ -38,15 +43,16 @@ pub(super) async fn push(
     answer(&Vec::from_iter(outcomes.into_iter().map(|(_, outcome)| outcome)), has_key)
 }
 
-/// The encoded request, and the place that each of its messages has in the batch.
-fn encode(
-    session: &Session,
-    request: PushBatchRequest,
-    trace: &[(String, Bytes)],
-) -> Result<(Bytes, Vec<usize>), Refusal> {
+struct Encoded {
+    request: Bytes,
+    other_form: Option<Numbers>,
+    /// The place that each message of the request has in the batch.
+    places: Vec<usize>,
+}
+
+fn encode(session: &Session, request: PushBatchRequest, trace: &[(String, Bytes)]) -> Result<Encoded, Refusal> {
     let PushBatchRequest { mut messages, retry_key, number } = request;
     let malformed = |reason| Err(Refusal::new(ErrorCode::Malformed, reason));
-    check_key(&retry_key)?;
     if messages.is_empty() {
         return malformed("the batch has no message");
     }
@@ -56,7 +62,8 @@ fn encode(
     if number > 0 && retry_key.is_empty() {
         return malformed("a number needs a retry_key");
     }
-    let mut batch = Batch::new(session, trace.to_vec(), (!retry_key.is_empty()).then(|| Content::new(b"")));
+    let retry_key = (!retry_key.is_empty()).then(|| RetryKey::new(session, Kind::Batch(number), retry_key.as_bytes()));
+    let mut batch = Batch::new(session, trace.to_vec(), retry_key);
     let vbuckets = session.vbuckets();
     let vbucket_of = |it: &PushRequest| vbuckets.vbucket_of(Token::of(it.key_partition.as_bytes(), it.key.as_bytes()));
     let mut order: Vec<_> = messages.iter().map(vbucket_of).zip(0_usize..).collect();
@@ -65,20 +72,15 @@ fn encode(
     for place in &places {
         batch.add(message_of(messages.get_mut(*place).map(std::mem::take).unwrap_or_default()).0);
     }
-    let numbered = |content: &Content| v1::PushRequest {
-        producer_id: producer_of(session.user_name(), session.subject_hash(), &retry_key),
+    let ((producer, sequence), other_form) = batch.retry_key().map(RetryKey::numbers).unwrap_or_default();
+    let options = v1::PushRequest {
+        producer_id: producer.0,
         producer_epoch: number,
-        want_positions: true,
-        sequence: Sequence::of_batch(number, content.fingerprint()).0,
+        want_positions: producer.0 != 0,
+        sequence: sequence.0,
         ..v1::PushRequest::default()
     };
-    let options = batch.content().map(numbered).unwrap_or_default();
-    Ok((batch.finish(&options), places))
-}
-
-/// All nodes must compute the same id, also during an upgrade. No HTTP header and no name of a user has a line end.
-fn producer_of(user: &str, subject: u32, retry_key: &str) -> u64 {
-    Content::new(format!("{user}\n{subject}\n{retry_key}").as_bytes()).producer()
+    Ok(Encoded { request: batch.finish(&options), other_form, places })
 }
 
 /// The outcome of each message. A duplicate without a position is only an old sequence, which may have been rejected.
@@ -135,16 +137,6 @@ fn sign_of(outcome: &Outcome) -> char {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn numbers_of_a_batch_never_change() {
-        let mut content = Content::new(b"");
-        content.add_message(&v1::Message { key: "k".into(), payload: "p".into(), ..v1::Message::default() });
-        assert_eq!(
-            (producer_of("shop", 5, "run-17"), Sequence::of_batch(3, content.fingerprint()).0),
-            (0x1769_b8b4_19a0_9acb, 0xf200_0000_03ef_ec00)
-        );
-    }
 
     #[test]
     fn failure_names_its_first_cause_and_invites_only_a_safe_retry() {
