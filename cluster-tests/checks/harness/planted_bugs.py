@@ -67,6 +67,7 @@ BUGS = (
     "ack-before-isr",
     "truncate-by-hw",
     "forget-producers",
+    "short-retry-window",
     "keep-incarnation",
     "elect-unclean",
     "skip-gap",

@@ -255,6 +255,17 @@ fn late_attempt_of_a_rejected_write_fails_at_the_next_leader() {
 }
 
 #[test]
+fn numbered_batches_pass_a_full_group_once_and_in_order() {
+    let mut all = Coverage::default();
+    let with_batches = |seed| Options { shop_every_ms: 50, shop_batch: 24, ..Options::small(seed) };
+    for report in on_all_cores(0..6, |seed| sim::run(&with_batches(seed), How::default())) {
+        assert_eq!(report.failure, None, "{}", report.options);
+        all.add(&report.coverage);
+    }
+    assert!(all.full_batches >= 5, "{all}");
+}
+
+#[test]
 fn teams_keep_their_shares_in_every_case() {
     let mut all = Coverage::default();
     let with_teams = |seed| Options {

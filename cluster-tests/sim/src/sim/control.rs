@@ -112,6 +112,7 @@ impl World {
             self.node_timer(at, wait, timer);
         }
         for worker in self.workers_of(at) {
+            self.timer(worker, broky_replication::retry_window_step(), Timer::Retries);
             for (timer, period) in [(Timer::Tick, TICK), (Timer::Heartbeat, BEAT)] {
                 let wait = self.rngs.nodes.within(Duration::ZERO, period);
                 self.timer(worker, wait, timer);

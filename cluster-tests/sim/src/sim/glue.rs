@@ -71,6 +71,10 @@ impl World {
                 }
                 self.timer(at, HEARTBEAT, Timer::Heartbeat);
             }
+            Timer::Retries => {
+                self.act(at, |shard, out, _| shard.age_retries(out));
+                self.timer(at, broky_replication::retry_window_step(), Timer::Retries);
+            }
             Timer::Reroute => {
                 self.worker_mut(at).timers.is_reroute_due = false;
                 self.route(at, |router, now, out| router.handle_timeout(now, out));
@@ -347,6 +351,9 @@ impl World {
     fn answer_client(&mut self, at: WorkerId, number: usize, outcome: PartOutcome) {
         if let Some(writer) = self.writer_of(at, number) {
             return self.take_write_outcome(writer, outcome);
+        }
+        if let Some(caller) = self.caller_of(at, number) {
+            return self.take_batch_outcome(caller, outcome);
         }
         if self.is_team_write(at, number) {
             return self.take_team_outcome(outcome);

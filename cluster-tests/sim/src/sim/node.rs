@@ -82,6 +82,7 @@ impl Process {
         let memory = Budget::new(shard_bytes * usize::from(shards), shards).unwrap();
         // The nodes have room for one, two or three evictable values of the shop.
         let memory = memory.with_evictable_cap([400, 800, 1_200][usize::try_from(seed % 3).unwrap()]);
+        let memory = memory.with_lean_retries();
         let config = |shard| ShardConfig {
             shard: ShardId(shard),
             shards,

@@ -131,6 +131,8 @@ pub struct Options {
     pub odd_save_per_mille: u64,
     /// The mean time between two steps of the shop, in milliseconds. With 0, the run has none.
     pub shop_every_ms: u64,
+    /// The number of jobs in a numbered batch of the shop. With 0, it has no batches, and its group is large.
+    pub shop_batch: u64,
     /// The mean time between two steps of the desk, in milliseconds. A run has none with 0, or with other groups, the shop or MQTT.
     pub desk_every_ms: u64,
     /// The mean time between two steps of the crew, in milliseconds. A run has none with 0, with `groups`, or with the desk.
@@ -262,6 +264,7 @@ impl Options {
             desk_every_ms: 0,
             crew_every_ms: 0,
             crew_fair: 0,
+            shop_batch: 0,
             teams_every_ms: 0,
             hoard_every_ms: 0,
             mqtt_clients: 0,
@@ -372,7 +375,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 72] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 73] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -429,6 +432,7 @@ impl Options {
             ("stop_every_ms", &mut self.stop_every_ms),
             ("odd_save_per_mille", &mut self.odd_save_per_mille),
             ("shop_every_ms", &mut self.shop_every_ms),
+            ("shop_batch", &mut self.shop_batch),
             ("desk_every_ms", &mut self.desk_every_ms),
             ("crew_every_ms", &mut self.crew_every_ms),
             ("crew_fair", &mut self.crew_fair),

@@ -63,6 +63,8 @@ impl Options {
         };
         let has_teams = seed % 10 != 9 && Rng::stream(seed, "team options").chance(150);
         let options = Self { teams_every_ms: if has_teams { 50 } else { 0 }, ..options };
+        let has_batches = Rng::stream(seed, "batch options").chance(150);
+        let options = Self { shop_batch: if has_batches { 24 } else { 0 }, ..options };
         // The rules of the crew and the teams allow no loss of a pushed job.
         let options = if options.has_records() { Self { odd_save_per_mille: 0, ..options } } else { options };
         let mut of_flood = Rng::stream(seed, "flood options");

@@ -52,6 +52,7 @@ pub(super) enum Timer {
     Flush,
     Notice,
     Heartbeat,
+    Retries,
     Reroute,
     Link(Purpose, Member),
 }

@@ -454,6 +454,7 @@ fn timer_code(timer: Timer) -> u64 {
         Timer::Flush => 5,
         Timer::Notice => 6,
         Timer::Heartbeat => 7,
+        Timer::Retries => u64::MAX,
         Timer::Reroute => 8,
         Timer::Link(_, member) => 9 + member.incarnation.0,
     }

@@ -71,6 +71,8 @@ pub struct Coverage {
     pub values: u64,
     /// Number of writes whose condition has failed.
     pub unmet: u64,
+    /// Numbered batches that have ended after a full group had rejected them.
+    pub full_batches: u64,
     /// Values that gave way.
     pub evicted_values: u64,
     /// Number of keys that reads of values have answered.
@@ -159,6 +161,7 @@ impl Coverage {
             (&mut self.gaps, other.gaps),
             (&mut self.values, other.values),
             (&mut self.unmet, other.unmet),
+            (&mut self.full_batches, other.full_batches),
             (&mut self.evicted_values, other.evicted_values),
             (&mut self.reads, other.reads),
             (&mut self.taken, other.taken),
@@ -221,10 +224,10 @@ impl fmt::Display for Coverage {
         write!(f, "{gaps_received} of {gaps_sent} gap notices received, {take_overs} coordinators replaced, ")?;
         write!(f, "{restored} saved messages restored, {dropped} dropped, {rejected} rejected, {changes} changes, ")?;
         write!(f, "{returned} returned, {pauses} pauses noticed, {idle_ends} ended without members; ")?;
-        let Self { values, evicted_values, unmet, reads, taken, loaded, .. } = self;
+        let Self { values, evicted_values, unmet, full_batches, reads, taken, loaded, .. } = self;
         write!(
             f,
-            "{values} values, {evicted_values} evicted, {unmet} conditions failed, {reads} reads, \
+            "{values} values, {evicted_values} evicted, {unmet} conditions failed, {full_batches} batches through a full group, {reads} reads, \
              {taken} jobs taken, {loaded} saved copies loaded; "
         )?;
         write!(f, "desk: {}; crew: {}; teams: {}; hoard: {}; ", self.desk, self.crew, self.teams, self.hoard)?;

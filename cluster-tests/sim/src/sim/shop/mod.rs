@@ -3,6 +3,7 @@
 //!
 //! Its calls reach a worker of any node directly. It gives them up after a short time, and repeats them elsewhere.
 
+mod batches;
 mod jobs;
 mod linearizable;
 mod readers;
@@ -18,6 +19,7 @@ use broky_proto::time::Timestamp;
 use broky_proto::v1::Message;
 use broky_ring::lineage::STRETCH_BITS;
 
+use self::batches::Caller;
 use self::jobs::JobRules;
 use self::linearizable::ReadRules;
 use self::readers::Read;
@@ -39,6 +41,7 @@ const PATIENCE: Duration = Duration::from_millis(1_500);
 pub(super) struct Shop {
     rng: Rng,
     writers: Vec<Writer>,
+    callers: [Caller; 2],
     pub(super) workers: Workers,
     pub(super) jobs: JobRules,
     values: ValueRules,
@@ -58,7 +61,8 @@ impl Shop {
         let mut rng = Rng::stream(options.seed, "shop");
         Self {
             writers: Writer::all(),
-            workers: Workers::new(&mut rng),
+            callers: Default::default(),
+            workers: Workers::new(&mut rng, (options.shop_batch > 0).then_some(batches::BACKLOG_MAX)),
             rng,
             jobs: JobRules::default(),
             values: ValueRules::default(),
@@ -78,6 +82,7 @@ impl Shop {
         self.ends[usize::from(vbucket.0)] = base;
         self.linearizable.lose(vbucket, base);
         self.values.lose(vbucket);
+        self.callers.iter_mut().for_each(Caller::lose);
         self.jobs = JobRules::default();
     }
 
@@ -86,6 +91,7 @@ impl Shop {
         self.ends[usize::from(vbucket.0)] = uncommitted.start;
         self.values.moved.insert(vbucket, uncommitted.end);
         self.values.forget_present(vbucket);
+        self.callers.iter_mut().for_each(Caller::lose);
         for value in values.iter().filter(|it| it.key.starts_with(VALUES.as_bytes())) {
             let place =
                 Place { vbucket, lineage: value.offset >> STRETCH_BITS, epoch: value.epoch, offset: value.offset };
@@ -101,11 +107,8 @@ impl Shop {
 
     /// One reason why the run cannot end yet.
     pub(super) fn unrest(&self) -> Option<Broken> {
-        let writing = self
-            .writers
-            .iter()
-            .find(|it| it.is_busy())
-            .map(|_| ("progress", "a write of the shop has no outcome".to_owned()));
+        let is_writing = self.writers.iter().any(Writer::is_busy) || self.callers.iter().any(Caller::is_busy);
+        let writing = is_writing.then(|| ("progress", "a write of the shop has no outcome".to_owned()));
         writing.or_else(|| self.values.unannounced()).or_else(|| self.jobs.undone())
     }
 }
@@ -118,6 +121,7 @@ impl World {
         let wait = self.shop.rng.around(Duration::from_millis(self.options.shop_every_ms));
         self.schedule.after(wait, Event::Shop);
         (0..self.shop.writers.len()).for_each(|writer| self.step_writer(writer));
+        (0..self.shop.callers.len()).for_each(|caller| self.step_batch_caller(caller));
         self.step_workers();
         self.step_reads();
     }
@@ -131,7 +135,7 @@ impl World {
         *end = place.offset + 1;
         if !message.retain {
             self.shop.jobs.note_committed(message.ts_producer, place);
-            return Ok(());
+            return batches::check_committed(&mut self.shop.callers, message.ts_producer);
         }
         self.shop.linearizable.note_committed(place, message);
         self.checks.coverage.values += 1;

@@ -53,7 +53,7 @@ enum Purpose {
 }
 
 impl Workers {
-    pub(super) fn new(rng: &mut Rng) -> Self {
+    pub(super) fn new(rng: &mut Rng, backlog_max: Option<&str>) -> Self {
         let options = [
             ("mode", rng.pick(&["round_robin", "key_affinity"]).unwrap()),
             ("max_attempts", rng.pick(&["0", "1", "3"]).unwrap()),
@@ -62,10 +62,11 @@ impl Workers {
             ("start", "earliest"),
             ("when_full", "reject"),
         ];
+        let options = options.into_iter().chain(backlog_max.map(|size| ("backlog_max", size)));
         let definition = Join {
             group: "shop".to_owned(),
             patterns: vec![format!("{JOBS}*").into()],
-            options: options.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+            options: options.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
             credit: 8,
             confirms_gaps: true,
             rights: Some(all_rights()),

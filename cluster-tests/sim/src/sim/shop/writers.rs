@@ -15,9 +15,6 @@ use super::{JOBS, PATIENCE, Shop, Target, VALUES};
 use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
 
-/// The epoch of a retry key is the hash of a signed token's subject.
-const SUBJECT: u32 = 1 << 20;
-
 pub(super) struct Writer {
     pushes_jobs: bool,
     /// Has no message between two writes.
@@ -97,9 +94,7 @@ impl World {
         let Some(to) = self.target(self.vbuckets.vbucket_of(Token::of(b"", &message.key))) else { return };
         let number = usize::try_from(self.worker_mut(to.0).next()).unwrap();
         let this = &mut self.shop.writers[at];
-        if Sequence(this.request.sequence).is_retry_key() {
-            this.request.producer_epoch = SUBJECT;
-        } else {
+        if !Sequence(this.request.sequence).is_retry_key() {
             this.request.producer_epoch += 1;
         }
         let request = Bytes::from(this.request.encode_to_vec());
