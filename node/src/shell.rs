@@ -293,6 +293,7 @@ impl Shell {
                 let mut shard = Shard::new(config(shard));
                 // Saved values must load into their shares, or they would compete for the common room.
                 shard.set_quotas(self.config.access.quotas());
+                shard.await_gates();
                 (shard, Outbox::default())
             })
             .collect();

@@ -35,6 +35,12 @@ pub enum Bug {
     EvictOldestFirst,
     /// A full node evicts a large history although many messages have expired.
     KeepExpired,
+    /// No gate pins a message, so a full node evicts those that a group with `reject` has not read.
+    EvictPinned,
+    /// A new process evicts before it has the gates of the stored groups.
+    EvictWithoutGates,
+    /// Pins end when the coordinator has read their messages, although no record has them.
+    UnpinWhenRead,
     /// Readers get no notice of a gap.
     SkipGap,
     /// A new subscription misses messages: it uses cached match results from before its patterns were registered.
@@ -181,7 +187,7 @@ impl Bug {
     ];
 
     /// Every bug that the simulator of the data plane can plant.
-    pub const ALL: [Self; 58] = [
+    pub const ALL: [Self; 61] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -190,6 +196,9 @@ impl Bug {
         Self::ElectUnclean,
         Self::EvictOldestFirst,
         Self::KeepExpired,
+        Self::EvictPinned,
+        Self::EvictWithoutGates,
+        Self::UnpinWhenRead,
         Self::SkipGap,
         Self::StaleMatches,
         Self::ServePastHw,
@@ -253,6 +262,9 @@ impl Bug {
             Self::KeepIncarnation => "keep-incarnation",
             Self::ElectUnclean => "elect-unclean",
             Self::EvictOldestFirst => "evict-oldest-first",
+            Self::EvictPinned => "evict-pinned",
+            Self::EvictWithoutGates => "evict-without-gates",
+            Self::UnpinWhenRead => "unpin-when-read",
             Self::KeepExpired => "keep-expired",
             Self::SkipGap => "skip-gap",
             Self::StaleMatches => "stale-matches",

@@ -8,6 +8,8 @@
 //!
 //! For example, the recorded start is offset 100. When the reader polls again, the vbucket starts at 250. The reader
 //! then receives a gap for the offsets 100 to 249.
+//!
+//! A group counts each offset of a gap as a lost job. So messages that it does not want do not overtake its subscription.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,12 +26,23 @@ use crate::search::BlockSearch;
 use crate::subscription::{Position, Subscription, SubscriptionId};
 use crate::work::Work;
 
-/// Prepares an eviction from the entry `seq`. Marks each reader that has not passed this entry as overtaken. Then
+/// An eviction compares its messages with the interests of at most so many groups.
+const COMPARED_SOURCES_MAX: usize = 64;
+
+/// Prepares an eviction from the entry `seq`, which keeps the `spared` vbuckets. Marks each reader that has not passed this entry as overtaken. Then
 /// stores a lower bound of the remaining positions in `behind_floor`, so that evictions before that block can skip
 /// this function.
-pub(crate) fn overtake(seq: BlockSeq, feed: &mut Feed, readers: &mut Readers, interests: &Interests) {
+pub(crate) fn overtake(
+    seq: BlockSeq,
+    spared: &[VBucketId],
+    feed: &mut Feed,
+    readers: &mut Readers,
+    interests: &Interests,
+) {
     let mut floor = feed.tail();
     let mut shared: BTreeMap<BlockSeq, Arc<VBucketMap<Offset>>> = BTreeMap::new();
+    let mut evicted = None;
+    let mut compared = 0;
     let others_floor = readers.visit_lagging(seq..feed.tail(), |subscription| {
         let (next, skip) = match subscription.position {
             Position::Behind { next, skip } if next <= seq => (feed.at_or_after(next), skip),
@@ -39,6 +52,15 @@ pub(crate) fn overtake(seq: BlockSeq, feed: &mut Feed, readers: &mut Readers, in
             }
             Position::Unset | Position::Live { .. } | Position::Overtaken { .. } => return,
         };
+        if subscription.is_source && (skip == 0 || next < seq) && compared < COMPARED_SOURCES_MAX {
+            compared += 1;
+            let evicted = evicted.get_or_insert_with(|| evicted_from(feed.blocks.slot(seq)?, spared));
+            if evicted.as_ref().is_some_and(|evicted| !wants_any(subscription, seq, evicted, interests)) {
+                subscription.search.take_if(|search| search.seq == seq);
+                floor = floor.min(next);
+                return;
+            }
+        }
         let history = subscription.resuming.as_deref().filter(|resuming| resuming.history_at(next).is_some());
         let mut from = match history {
             // This reader is still replaying messages from before it subscribed, so it cannot use the shared record.
@@ -55,6 +77,24 @@ pub(crate) fn overtake(seq: BlockSeq, feed: &mut Feed, readers: &mut Readers, in
         subscription.position = Position::Overtaken { from, next, skip };
     });
     feed.blocks.behind_floor = floor.min(others_floor);
+}
+
+/// The messages that an entry is about to lose. `None` for a gap note.
+fn evicted_from<'a>(slot: &'a Slot, spared: &[VBucketId]) -> Option<Vec<(&'a [u8], Fields)>> {
+    let is_evicted =
+        |message: &&[u8]| stored_position(message).is_none_or(|(id, _)| spared.binary_search(&id).is_err());
+    let messages = stored_messages(slot.block.encoded()).flatten().map(|(_, message)| message).filter(is_evicted);
+    slot.gaps.is_none().then(|| messages.filter_map(|message| Some((message, Fields::scan(message).ok()?))).collect())
+}
+
+/// Whether a reader wants one of these messages of the block `seq`.
+fn wants_any(subscription: &Subscription, seq: BlockSeq, messages: &[(&[u8], Fields)], interests: &Interests) -> bool {
+    let wants = subscription.resuming.as_deref().map(|resuming| resuming.wants_at(seq));
+    let interest = interests.at(subscription.interest);
+    let mut scratch = Vec::new();
+    messages.iter().any(|(message, fields)| {
+        interest.wants(message, fields, &mut scratch) && wants.is_none_or(|wants| wants.wants(fields))
+    })
 }
 
 /// The reader has already received `skip` messages of the block `seq`. Advances `from` past these messages, so

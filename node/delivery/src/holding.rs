@@ -67,6 +67,13 @@ impl Holding {
         self.recent.len()
     }
 
+    /// The memory of all messages that the vbucket has ever added, in bytes.
+    #[inline]
+    #[must_use]
+    pub fn added_bytes(&self) -> usize {
+        self.recent.end
+    }
+
     /// The vbucket's oldest entry among the spared blocks.
     #[inline]
     #[must_use]

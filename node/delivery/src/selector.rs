@@ -9,8 +9,10 @@ use broky_proto::wire::{Entry, Fields};
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
+use crate::blocks::{self, Block};
 use crate::index::PatternIndex;
 use crate::interest::{InterestKey, effective_partition};
+use crate::matching::Piece;
 
 /// Matches pushed messages with a list of interests.
 #[derive(Debug)]
@@ -54,14 +56,26 @@ impl Selector {
     #[inline]
     pub fn find(&mut self, request: &[u8], entry: &Entry) -> &[usize] {
         let message = entry.message.of(request);
-        let key = entry.key.of(message);
+        self.find_by(entry.key.of(message), entry.token, || Some((message, Fields::scan(message).ok()?)))
+    }
+
+    /// Like [`Selector::find`], for a message of a block.
+    #[inline]
+    #[expect(clippy::indexing_slicing, reason = "this node computed the entry from this block")]
+    pub fn find_stored(&mut self, block: &Block, entry: &blocks::Entry) -> &[usize] {
+        let key = &block.framed[entry.key_start as usize..][..entry.key_len as usize];
+        self.find_by(key, entry.token, || Piece { start: entry.start, len: entry.len }.scan(block))
+    }
+
+    #[inline]
+    fn find_by<'a>(&mut self, key: &[u8], token: Token, scan: impl FnOnce() -> Option<(&'a [u8], Fields)>) -> &[usize] {
         let wide = self.wide.find(key);
-        let Some(partitions) = self.by_token.get(&entry.token) else { return wide };
+        let Some(partitions) = self.by_token.get(&token) else { return wide };
         let narrow = self.narrow.find(key);
         if narrow.is_empty() {
             return wide;
         }
-        let Ok(fields) = Fields::scan(message) else { unreachable!("message {} was scanned before", entry.index) };
+        let Some((message, fields)) = scan() else { unreachable!("the message was scanned before") };
         let partition = effective_partition(message, &fields);
         let wanted = partitions.iter().filter(|(it, number)| it == partition && narrow.binary_search(number).is_ok());
         self.found.clear();

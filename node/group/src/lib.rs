@@ -63,9 +63,9 @@ mod subscriptions;
 pub use catalog::{Catalog, Definition, RecordsVBucket};
 pub use clock::{Clock, Elapsed, Pause};
 pub use coordinator::{
-    Action, CallId, Coordinator, Deletion, Ends, First, GroupReport, Host, MemberReport, NO_SUCH_GROUP, Note, Patterns,
-    Remains, Settings, Starts, Step, Ticket, UPGRADED_WAIT, Weighed, farewell, group_name, has_stored_reader,
-    not_upgraded, stored_definitions, vbucket_of,
+    Action, CallId, Coordinator, Deletion, Ends, First, GroupOffsets, GroupReport, Host, MemberReport, NO_SUCH_GROUP,
+    Note, Patterns, Remains, Settings, Starts, Step, Ticket, UPGRADED_WAIT, Weighed, farewell, group_name,
+    has_stored_reader, not_upgraded, stored_definitions, stored_gates, vbucket_of,
 };
 pub use failure::Failure;
 pub use group::{Glance, Group, Seek, UpdateError};
@@ -83,7 +83,9 @@ pub use progress::{CHUNK_PREFIX, CURSORS_WAIT, STATES_PREFIX, STORE_INTERVAL, Sa
 pub use record::{
     BacklogRecord, Gap, Mark, Progress, RecordError, Roster, TABLE_VERSION, Timeline, UNSETTLED_MAX, UnsettledRun,
 };
-pub use rounds::{Answer, Demands, Gate, Grant, GroupShare, LEASE, Leases, Round, Sent, ShareRoom, Support, Versions};
+pub use rounds::{
+    Answer, Demands, Gate, Grant, GroupShare, LEASE, Leases, Round, Sent, ShareRoom, StoredGates, Support, Versions,
+};
 pub use schedule::{ZoneRules, Zones, weekday_warning};
 pub use stats::Stats;
 pub use subscriptions::Subscriptions;

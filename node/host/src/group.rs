@@ -1,15 +1,17 @@
 //! Shows patterns, gates and shares to the crate `group`, which does not import them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broky_delivery::pattern::PatternKind;
 use broky_delivery::{InterestKey, Pattern, Quota};
-use broky_group::{Grant, GroupName, GroupShare, Patterns, ShareRoom};
+use broky_group::{Grant, GroupName, GroupOffsets, GroupShare, Patterns, ShareRoom, vbucket_of};
 use broky_proto::error::Refusal;
 use broky_proto::id::{NodeId, VBucketId};
 use broky_proto::v1::Rights;
-use broky_ring::map::ClusterMap;
-use broky_shard::{Gate, Shard, UnreadPool};
+use broky_ring::level::Level;
+use broky_ring::map::{ClusterMap, VBucket};
+use broky_shard::{Gate, Shard};
 use bytes::Bytes;
 
 use crate::permission::check_rights;
@@ -22,6 +24,46 @@ pub struct NodePatterns;
 
 /// A gate that all shards of a node share.
 pub struct SharedGate(pub Arc<Gate>);
+
+/// The source of a group's floors.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum FloorsFrom {
+    /// This node holds the group's records.
+    Node(NodeId),
+    /// The nodes with the records may not know the question, so the pins end without floors.
+    Nobody,
+}
+
+/// Divides the pins of the shards at node `me` by the source of their floors. Omits the groups that have none at present.
+pub fn floors_from(
+    map: &ClusterMap,
+    me: Option<NodeId>,
+    of_shards: impl Iterator<Item = GroupOffsets>,
+) -> BTreeMap<FloorsFrom, GroupOffsets> {
+    let mut all = BTreeMap::<_, GroupOffsets>::new();
+    for (group, ends) in of_shards.flatten() {
+        let Some(vbucket) = records_of(map, &group) else { continue };
+        let from = if map.level() >= Level::KEEPING {
+            vbucket.leader.map(|leader| FloorsFrom::Node(leader.node))
+        } else {
+            Some(me.filter(|me| vbucket.has_copy_at(*me)).map_or(FloorsFrom::Nobody, FloorsFrom::Node))
+        };
+        if let Some(from) = from {
+            all.entry(from).or_default().entry(group).or_default().extend(ends);
+        }
+    }
+    all
+}
+
+/// Whether the vbucket with a group's records has a leader that can store them.
+#[must_use]
+pub fn has_leader(map: &ClusterMap, group: &str) -> bool {
+    records_of(map, group).is_some_and(|vbucket| vbucket.leader.is_some() && !vbucket.is_frozen())
+}
+
+fn records_of<'a>(map: &'a ClusterMap, group: &str) -> Option<&'a VBucket> {
+    map.vbucket(vbucket_of(&GroupName::new(group).ok()?, map.vbucket_count()?))
+}
 
 /// Whether a living node has a replica of a vbucket, or is getting one.
 #[must_use]
@@ -83,20 +125,14 @@ impl Patterns for NodePatterns {
 }
 
 impl broky_group::Gate for SharedGate {
-    type Pool = UnreadPool;
-
-    fn new(grant: &Grant, pool: &UnreadPool) -> Option<Self> {
+    fn new(grant: &Grant) -> Option<Self> {
         let list = |list: &[Vec<u8>]| list.iter().cloned().map(Bytes::from).collect::<Vec<_>>();
         let interest = InterestKey::parse(&list(&grant.patterns), &list(&grant.key_partitions)).ok()?;
         let gate = Gate::new(grant.group.clone(), interest, grant.message_bytes_max);
-        Some(Self(Arc::new(gate.with_cure(&grant.cure).with_pool(pool.clone()))))
+        Some(Self(Arc::new(gate.with_cure(&grant.cure).with_history_until(grant.history_until))))
     }
 
     fn grant(&self, bytes: u64) -> u64 {
         self.0.grant(bytes)
-    }
-
-    fn report_unread(&self, bytes: usize) {
-        self.0.report_unread(bytes);
     }
 }

@@ -28,6 +28,8 @@
 //! | `cluster_view` | the cluster map, as this shard needs it | `ClusterView` | |
 //! | `chores` | long work in steps | `Chores` | |
 //! | `logs` | the replicas, and their uncommitted blocks | `Logs` | |
+//! | `gates` | the allowances of groups that reject pushes | | |
+//! | `pins` | the messages that such groups still need | `Pins` | |
 //! | `readers` | subscriptions across the shards of a node | `Readers` | `Poster` |
 //! | `memory` | arenas and eviction | `Memory` | `Allocator` |
 //! | `feed` | appends blocks for the readers | `Turnover` | `Feeder` |
@@ -60,12 +62,14 @@ mod config;
 mod copies;
 mod feed;
 mod follower;
+mod gates;
 mod ids;
 mod leader;
 mod logs;
 mod memory;
 mod outbox;
 mod outcome;
+mod pins;
 mod post;
 mod readers;
 mod relay;
@@ -82,11 +86,13 @@ mod values;
 pub use budget::{Budget, GroupUsage, MemoryTooSmall};
 pub use config::ShardConfig;
 pub use follower::{Arrivals, InboundError};
+pub use gates::Gate;
 pub use ids::{HistoryId, InboundId, PartId, ReaderId, SessionId, ShardId, Ticket, UpstreamId, Waits};
 pub use leader::{DepartureReason, IDLE_PERIOD, LAG_MAX, LinkNotice, NOTICE_DELAY, TICK};
 pub use outbox::{Frame, Outbox, Proposals};
 pub use outcome::reason::Reason;
 pub use outcome::{Collector, Exception, ExceptionKind, PartOutcome, Reply};
+pub use pins::{GroupOffsets, Urgency};
 pub use post::{Handed, Handling, Post};
 pub use readers::HomeProgress;
 pub use roles::recovery::{Recovered, Recovery};
@@ -99,5 +105,3 @@ pub use shard::Shard;
 pub use shard::saved::Loader;
 pub use stats::ShardStats;
 pub use store::ValueLimit;
-pub use store::gates::Gate;
-pub use store::unread::UnreadPool;

@@ -45,6 +45,8 @@ pub struct Outbox {
     /// The shard has opened vbuckets after a [recovery](crate::Shard::take_recovered). The caller has to start their groups
     /// and MQTT hosts, as for a new map.
     pub has_recovered: bool,
+    /// Pins take much memory. The caller has to call [`Shard::ask_floors`](crate::Shard::ask_floors).
+    pub wants_floors: bool,
     /// Readers to disconnect: their transport holds memory and makes no progress.
     pub cut: Vec<ReaderId>,
     /// Messages for the node's other workers. The caller takes them with
@@ -111,6 +113,7 @@ impl Outbox {
             handed,
             has_expiring_values,
             has_recovered,
+            wants_floors,
             cut,
             posts,
             has_new_wants,
@@ -127,7 +130,7 @@ impl Outbox {
         } = self;
         let are_clients_quiet = replies.is_empty() && wake.is_empty() && woken_parts.is_empty() && cut.is_empty();
         let are_shards_quiet = posts.is_empty() && handed.is_empty() && !has_new_wants && !has_expiring_values;
-        !are_clients_quiet || !are_shards_quiet || *has_recovered
+        !are_clients_quiet || !are_shards_quiet || *has_recovered || *wants_floors
     }
 
     /// Whether an action concerns other nodes or the control plane.

@@ -1,12 +1,20 @@
 //! Answers the rounds of coordinators, and passes the resulting gates to the workers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use broky_group::{Answer, LEASE, Round};
+use broky_group::{Answer, LEASE, Round, StoredGates};
+use broky_host::group::has_leader;
+use broky_ring::level::Level;
+use futures_util::future::join_all;
 
 use super::lock;
+use crate::admin::report::Question;
 use crate::admin::{Admin, ask};
 use crate::worker::ToWorker;
+
+/// The first and the longest pause between two questions for the gates of stored groups.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 
 impl Admin {
     /// Applies a coordinator's round. `None` when the workers do not run yet, or do not answer.
@@ -23,12 +31,42 @@ impl Admin {
     }
 }
 
+/// Gets the gates of all stored groups when the workers have started, and then lets the shards evict.
+pub(super) async fn ask_for_stored(admin: &Admin) {
+    // The wait cannot fail, because the hub has the sender.
+    let _ = admin.hub.is_wanted.subscribe().wait_for(|is_wanted| *is_wanted).await;
+    let mut maps = admin.control.map();
+    let mut pause = PAUSES.0;
+    loop {
+        let map = maps.borrow_and_update().clone();
+        // Older nodes do not know the question. A cluster with a single node has none of them.
+        if map.level() < Level::KEEPING && map.nodes().count() > 1 {
+            break;
+        }
+        let living = map.nodes().filter(|(id, _)| map.alive(*id).is_some());
+        let asked = living.map(|(_, node)| admin.ask_node::<Vec<StoredGates>>(node, &Question::StoredGates));
+        for stored in join_all(asked).await.into_iter().flatten().flatten() {
+            lock(&admin.hub.leases).handle_stored(admin.hub.now(), stored);
+        }
+        publish(admin);
+        if map.vbucket_count().is_some_and(|count| lock(&admin.hub.leases).has_heard_all(admin.hub.now(), count)) {
+            break;
+        }
+        let has_new_map = tokio::time::timeout(pause, maps.changed()).await.is_ok();
+        pause = if has_new_map { PAUSES.0 } else { (2 * pause).min(PAUSES.1) };
+        tokio::time::sleep(PAUSES.0).await;
+    }
+    // A send fails only when the node stops.
+    admin.inboxes.get().into_iter().flatten().for_each(|inbox| drop(inbox.send(ToWorker::AllGates)));
+}
+
 /// Ends the gates whose lease is over. Never returns.
 pub(super) async fn keep_expiring(admin: &Admin) {
     loop {
         let next = lock(&admin.hub.leases).next_timeout();
-        tokio::time::sleep(next.map_or(LEASE, |next| next.since(admin.hub.now()))).await;
-        for group in lock(&admin.hub.leases).handle_timeout(admin.hub.now()) {
+        tokio::time::sleep(next.map_or(LEASE / 2, |next| next.since(admin.hub.now()))).await;
+        let map = admin.control.map().borrow().clone();
+        for group in lock(&admin.hub.leases).handle_timeout(admin.hub.now(), |group| has_leader(&map, group)) {
             tracing::warn!(group, "a group has no coordinator, so this node stops rejecting pushes for it");
         }
         publish(admin);
@@ -42,4 +80,5 @@ fn publish(admin: &Admin) {
     let gates: Vec<_> = gates.map(|gate| Arc::clone(&gate.0)).collect();
     // A send fails only when the node stops.
     admin.inboxes.get().into_iter().flatten().for_each(|inbox| drop(inbox.send(ToWorker::Gates(gates.clone()))));
+    admin.hub.wants_floors.notify_one();
 }

@@ -3,13 +3,14 @@
 //! A group's coordinator is a worker, and owns the backlog. But three things are beyond a worker:
 //!
 //! - Each leader must reject pushes for a full group, and each replica must have room for the group's records. [`rounds`]
-//!   carries the groups' [`Demands`] to the other nodes, which keep [`gates`].
+//!   carries the groups' [`Demands`] to the other nodes, which keep [`gates`]. Those pin the group's messages up to its [`floors`].
 //! - A group may save messages only when all nodes can read them. An answer in a round proves that.
 //! - The [`definitions`] of groups survive in the data directory.
 //!
 //! Workers and the control thread share the [`Hub`]. No message of a client passes through it.
 
 mod definitions;
+mod floors;
 mod gates;
 mod rounds;
 
@@ -25,7 +26,7 @@ use broky_proto::time::Timestamp;
 use broky_ring::calm::Calm;
 use broky_ring::lineage::first_lineage;
 use broky_ring::map::ClusterMap;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 pub(crate) use self::definitions::Definitions;
 use crate::admin::Admin;
@@ -50,6 +51,8 @@ pub(crate) struct Hub {
     is_wanted: watch::Sender<bool>,
     demands: Mutex<Demands>,
     leases: Mutex<Leases<SharedGate>>,
+    /// Ends the pause before the next question for floors.
+    pub(crate) wants_floors: Notify,
     started: Instant,
     calm: Mutex<Calm>,
     searches: Arc<Semaphore>,
@@ -80,6 +83,7 @@ impl Hub {
             is_wanted: watch::Sender::new(false),
             demands: Mutex::default(),
             leases: Mutex::default(),
+            wants_floors: Notify::new(),
             started: Instant::now(),
             calm: Mutex::default(),
             searches: Arc::new(Semaphore::new(SEARCHES_MAX)),
@@ -219,7 +223,9 @@ pub(crate) async fn serve(admin: Arc<Admin>, mut errands: mpsc::UnboundedReceive
         running_errands,
         admin.hub.zones.keep_reloading(),
         rounds::keep_exchanging(&admin),
+        gates::ask_for_stored(&admin),
         gates::keep_expiring(&admin),
+        floors::keep_asking(&admin),
         definitions::keep_writing(&admin)
     );
 }

@@ -15,7 +15,7 @@ use broky_proto::v1::{ConsumeResponse, CopiesResponse};
 use broky_records::NodeRoom;
 use broky_ring::map::ClusterMap;
 use broky_ring::reach::Reach;
-use broky_shard::{DepartureReason, Gate, Outbox, Post, Shard, ShardStats};
+use broky_shard::{DepartureReason, Gate, GroupOffsets, Outbox, Post, Shard, ShardStats, Urgency};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
@@ -99,6 +99,16 @@ pub(crate) enum ToWorker {
     Definitions(oneshot::Sender<Vec<(GroupName, Lineage, Options)>>),
     /// Limit pushes by these gates from now on.
     Gates(Vec<Arc<Gate>>),
+    /// The shard has had the gates of all stored groups.
+    AllGates,
+    /// Report the gates of the groups whose records the shard leads.
+    StoredGates(oneshot::Sender<broky_group::StoredGates>),
+    /// Report the floors that the shard needs to remove pins.
+    Pinned(oneshot::Sender<(GroupOffsets, Urgency)>),
+    /// Report the floors of the groups whose records the shard holds. The flag says whether they must raise them at once.
+    AskFloors(Arc<GroupOffsets>, bool, oneshot::Sender<GroupOffsets>),
+    /// Remove the pins below these floors.
+    Floors(Arc<GroupOffsets>),
     /// Store the messages of this encoded `PushRequest`, which comes from the node itself. No client waits for the
     /// outcome.
     Publish(Bytes),
@@ -244,6 +254,13 @@ impl Worker {
                 ToWorker::Definitions(answer) => drop(answer.send(Groups::of(self).definitions())),
                 ToWorker::SmallestMemory(bytes) => self.shard.read().set_smallest_memory(bytes),
                 ToWorker::Gates(gates) => self.shard.write().set_gates(gates),
+                ToWorker::AllGates => self.act(|shard, out| shard.handle_all_gates(out)),
+                ToWorker::StoredGates(answer) => drop(answer.send(Groups::of(self).stored_gates())),
+                ToWorker::Pinned(answer) => drop(answer.send(self.shard.write().ask_floors())),
+                ToWorker::AskFloors(ends, is_urgent, answer) => {
+                    drop(answer.send(Groups::of(self).floors(&ends, is_urgent)))
+                }
+                ToWorker::Floors(floors) => self.act(|shard, out| shard.handle_floors(&floors, out)),
                 ToWorker::Publish(request) => drop(spawn(self.clone().publish(request))),
                 ToWorker::ForgetFailures(producer) => _ = self.route(|router, _| router.forget_failures(producer)),
                 ToWorker::Stop => return,

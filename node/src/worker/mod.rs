@@ -303,6 +303,9 @@ impl Worker {
             if std::mem::take(&mut outbox.has_expiring_values) {
                 self.has_expiring_values.notify_one();
             }
+            if std::mem::take(&mut outbox.wants_floors) {
+                self.hub.wants_floors.notify_one();
+            }
             // The remaining actions change the shard again, so its earlier frames must be on their way by now.
             take_each(&mut outbox.cut, |id| self.cut(id));
             take_each(&mut outbox.replies, |reply| self.reply(reply.ticket.waits, reply.outcome));

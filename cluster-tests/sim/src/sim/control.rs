@@ -121,6 +121,7 @@ impl World {
         if self.options.sick_every_ms > 0 {
             self.sense_stalls(at);
         }
+        self.await_gates(at);
         self.load_saved(at);
     }
 

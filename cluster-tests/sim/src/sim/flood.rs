@@ -25,6 +25,8 @@ pub(super) struct Histories(BTreeMap<(usize, u64, u16), Seen>);
 
 struct Seen {
     evicted_messages: u64,
+    /// Whether the shard has had pins. Such a history cannot give way, whatever its size, so others shrink in its place.
+    has_had_pins: bool,
     cluster_ns: i64,
     /// When the flooded vbucket was last relayed to this shard.
     relayed_ns: Option<i64>,
@@ -35,7 +37,7 @@ struct Seen {
 impl Options {
     /// These options with a flood in place of the other heavy loads.
     pub(super) fn with_flood(self, rng: &mut Rng) -> Self {
-        Self {
+        let flood = Self {
             flood_per_mille: rng.pick(&[500, 800, 950]).unwrap(),
             ttl_ms: rng.pick(&[0, 50]).unwrap(),
             vbuckets: rng.pick(&[2, 4, 8]).unwrap(),
@@ -58,6 +60,20 @@ impl Options {
             teams_every_ms: 0,
             mqtt_clients: 0,
             ..self
+        };
+        if !rng.chance(300) {
+            return flood;
+        }
+        // Groups with `reject`, whose coordinator is often away.
+        Self {
+            groups: rng.between(1, 3),
+            idle_groups: 0,
+            reject_per_mille: 1_000,
+            backlog_messages: 0,
+            odd_save_per_mille: 0,
+            pause_every_ms: rng.pick(&[0, 2_000]).unwrap(),
+            stall_every_ms: rng.pick(&[0, 2_000]).unwrap(),
+            ..flood
         }
     }
 }
@@ -90,9 +106,10 @@ impl World {
         let key = (at.node, self.nodes[at.node].life, at.shard);
         let mut now = Seen::of(&self.worker(at).shard, self.cluster_clock(at));
         now.relayed_ns = now.relayed_ns.or_else(|| self.histories.0.get(&key)?.relayed_ns);
+        now.has_had_pins |= self.histories.0.get(&key).is_some_and(|before| before.has_had_pins);
         let Some(before) = self.histories.0.insert(key, now) else { return Ok(()) };
         let now = &self.histories.0[&key];
-        if now.evicted_messages == before.evicted_messages {
+        if now.evicted_messages == before.evicted_messages || now.has_had_pins {
             return Ok(());
         }
         let shard = &self.worker(at).shard;
@@ -134,7 +151,13 @@ impl Seen {
             Some((vbucket, (log.start()..log.high_watermark(), holding.bytes())))
         });
         let relayed_ns = feed.view(FLOODED).is_relayed().then_some(cluster_ns);
-        Self { evicted_messages: shard.stats().evicted_messages, cluster_ns, relayed_ns, logs: logs.collect() }
+        Self {
+            evicted_messages: shard.stats().evicted_messages,
+            has_had_pins: shard.held_by_pins() > 0,
+            cluster_ns,
+            relayed_ns,
+            logs: logs.collect(),
+        }
     }
 
     fn largest_bytes(&self) -> usize {

@@ -148,6 +148,9 @@ impl World {
             self.reply(at, reply.ticket.waits, reply.outcome);
         }
         out.handed.drain(..).for_each(|handed| self.take_handed(at, handed));
+        if out.wants_floors {
+            self.hasten_floors(at.node);
+        }
         if out.has_recovered {
             let shard = &mut self.worker_mut(at).shard;
             let leader = shard.config().me;

@@ -44,13 +44,13 @@ impl Delivery {
             has_older || is_useful && !gives_way(*vbucket, holding, self.feed.view(*vbucket))
         };
         let mut spared: Vec<VBucketId> = vbuckets_of(slot).filter(is_spared).collect();
+        spared.sort_unstable();
         if spared.len() < vbuckets_of(slot).count() {
             self.feed.blocks.evictions += 1;
             if self.feed.blocks.behind_floor <= seq {
-                overtake(seq, &mut self.feed, &mut self.readers, &self.interests);
+                overtake(seq, &spared, &mut self.feed, &mut self.readers, &self.interests);
             }
         }
-        spared.sort_unstable();
         replace(&mut self.feed, seq, &spared)
     }
 }

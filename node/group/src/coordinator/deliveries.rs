@@ -6,7 +6,7 @@ use broky_proto::error::Refusal;
 use broky_proto::frame::{PREFIX_LEN, prefix};
 use broky_proto::id::{Lineage, Offset, Token, VBucketId};
 use broky_proto::limits::{BACKLOG_OVERHEAD_BYTES, COUNTED_GAP_MAX, DELIVERY_BYTES_MAX};
-use broky_proto::v1::{self, ConsumeResponse, Delivery, GapReason};
+use broky_proto::v1::{self, ConsumeResponse, Delivery, ErrorCode, GapReason};
 use broky_proto::wire::{Fields, Terms, stored_messages};
 use broky_records::scan_frame;
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -16,6 +16,7 @@ use super::Step;
 use super::context::Context;
 use crate::group::Group;
 use crate::jobs::Incoming;
+use crate::options::WhenFull;
 use crate::outbox::Assignment;
 use crate::progress::Set;
 use crate::record::Gap;
@@ -50,7 +51,8 @@ pub(super) struct Taken {
 /// Passes the messages, gaps and cursors of a delivery to the group. `framed` includes the gRPC prefix.
 ///
 /// # Errors
-/// The delivery is invalid, which is a bug of this node.
+/// The delivery is invalid, which is a bug of this node. Or the node has evicted messages that another one may have pinned: a new
+/// subscription asks that node.
 pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Bytes) -> Result<Taken, Refusal> {
     let mut messages = Vec::new();
     let mut skipped = BTreeMap::new();
@@ -75,6 +77,12 @@ pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Byt
             end: range.end,
         });
     })?;
+    if group.options().when_full() == WhenFull::Reject && rest.gaps.iter().any(|gap| gap.reason() == GapReason::Slow) {
+        return Err(Refusal::new(
+            ErrorCode::SlowSubscriber,
+            "this node has evicted messages that the group has not read",
+        ));
+    }
     for gap in rest.gaps {
         group.handle_gap(vbucket(gap.vbucket), Offset(gap.from), Offset(gap.to));
         cx.observe(Step::Gap(vbucket(gap.vbucket), Offset(gap.from)..Offset(gap.to)), group);

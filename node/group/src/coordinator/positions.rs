@@ -9,10 +9,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use broky_proto::id::VBucketId;
+use broky_proto::id::{Offset, VBucketId};
 use broky_proto::system::{PROGRESS, PROGRESS_TABLE as TABLE};
+use broky_records::ShardView;
 
+use super::records::stored_record;
 use crate::group::Group;
+use crate::options::GroupName;
 use crate::outbox::Outbox;
 use crate::record::{BacklogRecord, Progress, RecordError};
 
@@ -74,6 +77,24 @@ impl Positions {
         records.extend(removals);
         records
     }
+}
+
+/// The floors in a group's committed records, at least for these vbuckets. Empty when the shard lacks the records.
+pub(super) fn stored_floors(
+    shard: &dyn ShardView,
+    group: &GroupName,
+    vbuckets: impl Iterator<Item = VBucketId>,
+) -> BTreeMap<VBucketId, Offset> {
+    let mut all = BTreeMap::new();
+    let mut table = Some(TABLE.to_owned());
+    for page in vbuckets.map(page_of).collect::<BTreeSet<_>>() {
+        let record = stored_record(shard, group, format!("{PROGRESS}{page}"));
+        let Some(record) = record.or_else(|| stored_record(shard, group, table.take()?)) else { continue };
+        if Positions::default().decode(&record, &mut all).is_err() {
+            return BTreeMap::new();
+        }
+    }
+    all.into_iter().map(|(id, progress)| (id, progress.floor())).collect()
 }
 
 fn page_of(vbucket: VBucketId) -> u16 {

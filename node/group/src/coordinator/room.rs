@@ -47,6 +47,8 @@ pub(super) struct Share {
     allowed_bytes: Option<usize>,
     /// The advice that the demand has for rejected producers.
     cure: String,
+    /// The end of the history, as the demand has it.
+    history_until: Option<i64>,
     /// The latest [`Action::Claim`].
     claimed_bytes: usize,
     /// The latest limit that the user's share has allowed. `None` outside shares.
@@ -220,6 +222,8 @@ impl Share {
         if has_new_cure {
             cure.clone_into(&mut self.cure);
         }
+        let history_until = group.timeline().history_until();
+        let has_new_history = std::mem::replace(&mut self.history_until, history_until) != history_until;
         let message_bytes_max = backlog_bytes_max(cx.settings, options);
         let now = cx.now();
         if arrived_bytes > 0 {
@@ -237,9 +241,10 @@ impl Share {
                 key_partitions: options.key_partitions().to_vec(),
                 message_bytes_max,
                 cure: cure.to_owned(),
+                history_until,
             };
-            let has_changed =
-                (before != self.updates || has_new_cure) && all.set_rejects(&site.name, rejects.then(limited));
+            let has_changed = (before != self.updates || has_new_cure || has_new_history)
+                && all.set_rejects(&site.name, rejects.then(limited));
             let mut free_bytes = group.free_bytes();
             if let Some(limit) = self.limit_in_share {
                 let is_rival = now < self.rival_until || options.patterns() != [site.name.as_str()];

@@ -151,6 +151,17 @@ impl State {
         }
     }
 
+    /// Makes the group store higher floors soon.
+    pub(super) fn raise_floors(&mut self, cx: &mut Context<'_>) {
+        let Phase::Running(running) = &mut self.phase else { return };
+        if running.group.jobs().unsaved().jobs > 0 {
+            running.group.save_soon();
+        } else if running.group.is_stored() {
+            // Only a cursor passes a pinned message that the group skips.
+            running.source.ask_cursors(cx);
+        }
+    }
+
     pub(super) fn handle_starts(&mut self, cx: &mut Context<'_>, call: CallId, starts: Option<Starts>) {
         if let Phase::Running(running) = &mut self.phase {
             self.changes.handle_starts(cx, running, call, starts);

@@ -276,6 +276,11 @@ impl Group {
         self.progress.set_awaited(true);
     }
 
+    /// Makes the next flushes save the present jobs, whatever their age.
+    pub(crate) fn save_soon(&mut self) {
+        self.jobs.save_soon();
+    }
+
     /// Makes the next flush save all jobs and store all changes, without the usual interval. Returns whether there are
     /// any.
     pub(crate) fn store_now(&mut self) -> bool {

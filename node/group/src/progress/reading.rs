@@ -14,10 +14,7 @@ use crate::jobs::{Exit, Incoming, Job, Jobs};
 use crate::limit::MESSAGES_HELD_MAX;
 use crate::members::Held;
 use crate::pool::Key;
-use crate::record::Gap;
-
-/// `Timeline::started_at` of a group that has read its history. Records of broky 0.2 have 0.
-const NO_HISTORY: i64 = 1;
+use crate::record::{Gap, NO_HISTORY};
 
 impl ProgressStore {
     /// Whether the coordinator rereads offsets of a vbucket. The vbucket becomes active.

@@ -250,6 +250,16 @@ impl UnsettledRun {
     }
 }
 
+/// [`Timeline::started_at`] of a group that has read its history. Records of broky 0.2 have 0.
+pub(crate) const NO_HISTORY: i64 = 1;
+
+impl Timeline {
+    /// The time of the group's creation or last seek. `None` when the group has read all earlier messages.
+    pub(crate) fn history_until(self) -> Option<i64> {
+        Some(self.started_at).filter(|at| *at > NO_HISTORY)
+    }
+}
+
 impl Progress {
     /// The first offset that is neither settled nor saved. After a failover, the next coordinator starts to read at this offset.
     #[must_use]

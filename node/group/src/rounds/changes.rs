@@ -103,7 +103,7 @@ mod tests {
             message_bytes_max: 9,
             cure: String::new(),
             bytes,
-            debt_bytes: 0,
+            history_until: None,
             rival_in: None,
         };
         Round { number, grants: allowances.into_iter().map(grant).collect(), ..Round::default() }

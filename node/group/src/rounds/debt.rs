@@ -1,7 +1,6 @@
 //! The *debt* of a group with `reject`: the bytes that its gates have admitted, and that its coordinator has not read.
 //!
-//! Only the log holds these messages, and a full node evicts them. So each round tells the debt to the gates, which close while it
-//! is large.
+//! These messages will need room in the backlog, so the coordinator must not grant that room again.
 //!
 //! Some admitted messages never arrive, for example when their leader dies. They cannot be told from those of a slow coordinator
 //! while others arrive. So a debt fades only while the coordinator runs, reads, and gets nothing. Closed gates lead to that state.
@@ -12,8 +11,6 @@ use broky_proto::time::Timestamp;
 
 /// A debt fades to half in the first turn after this time without arrivals. So a stall of the coordinator halves it only once.
 const HALF_LIFE: Duration = Duration::from_millis(500);
-/// A smaller debt closes no gate of a backlog with much room.
-const LARGE_BYTES_MIN: i64 = 64 << 10;
 
 #[derive(Default)]
 pub(super) struct Debt {
@@ -24,14 +21,6 @@ pub(super) struct Debt {
 }
 
 impl Debt {
-    pub(super) fn bytes(&self) -> i64 {
-        self.bytes
-    }
-
-    pub(super) fn is_large(&self) -> bool {
-        self.bytes >= LARGE_BYTES_MIN
-    }
-
     pub(super) fn add(&mut self, admitted_bytes: u64) {
         self.bytes = self.bytes.saturating_add_unsigned(admitted_bytes);
     }

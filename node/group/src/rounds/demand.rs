@@ -22,8 +22,6 @@ use crate::options::{BACKLOG_BYTES_MIN, GroupName};
 
 /// A round is due at the latest when a backlog has changed by this many bytes.
 const STEP_BYTES: usize = 1 << 20;
-/// A round is also due when the groups have read this part of a node's memory. Each gate may hold more than twice as much.
-const READ_DIVISOR: usize = 1_024;
 /// When the nodes lack room, a group with members may still hold this many bytes, to pass bursts on.
 const WORKING_BYTES: usize = 1 << 20;
 
@@ -36,6 +34,8 @@ pub(crate) struct Rejects {
     pub(crate) message_bytes_max: usize,
     /// The cause of a full backlog and its cure. Empty while the backlog has room.
     pub(crate) cure: String,
+    /// See [`Grant::history_until`].
+    pub(crate) history_until: Option<i64>,
 }
 
 struct Demand {
@@ -74,10 +74,6 @@ pub struct Demands {
     rivals: BTreeMap<u64, usize>,
     /// The number of rounds so far.
     rounds: u64,
-    /// The bytes that groups with `reject` have read since the latest round. Their gates still count them as unread.
-    read_bytes: usize,
-    /// The least memory that a node has reported.
-    memory_bytes: Option<usize>,
 }
 
 /// The size to which a backlog of `backlog_bytes` may grow at a node.
@@ -108,8 +104,9 @@ impl Demands {
             demand.nodes = nodes.max(1);
             let room_bytes = demand.debt.room_bytes(demand.free_bytes);
             let bytes = room_bytes.div_ceil(demand.nodes) as u64;
-            let Rejects { patterns, key_partitions, message_bytes_max, cure } = demand.rejects.as_ref()?;
-            has_debt |= demand.free_bytes > 0 && (room_bytes == 0 || demand.debt.is_large());
+            let Rejects { patterns, key_partitions, message_bytes_max, cure, history_until } =
+                demand.rejects.as_ref()?;
+            has_debt |= demand.free_bytes > 0 && room_bytes == 0;
             let [patterns, key_partitions] = [patterns, key_partitions].map(|list| list.iter().map(|it| it.to_vec()));
             Some(Grant {
                 group: name.to_string(),
@@ -119,20 +116,18 @@ impl Demands {
                 message_bytes_max: *message_bytes_max,
                 cure: cure.clone(),
                 bytes,
-                debt_bytes: demand.debt.bytes(),
+                history_until: *history_until,
                 rival_in: demand.share.filter(|_| demand.is_rival).map(|(user, _)| user.0),
             })
         };
         let grants = self.open.iter_mut().filter_map(grant).collect();
         let closed = self.closed.iter().map(|(name, (epoch, _))| (name.to_string(), epoch.0)).collect();
         self.rounds += 1;
-        self.read_bytes = 0;
         (Round { number: self.rounds, grants, closed, series: None }, has_debt)
     }
 
     /// Applies a node's answer. `holds_copy` says whether a living node has a replica of a vbucket, or is getting one.
     pub fn handle_answer(&mut self, node: NodeId, answer: &Answer, holds_copy: impl Fn(VBucketId, NodeId) -> bool) {
-        self.memory_bytes = Some(self.memory_bytes.unwrap_or(usize::MAX).min(answer.room.memory_bytes));
         if !answer.shares.is_empty() {
             self.rivals.clone_from(&answer.rivals);
         }
@@ -231,9 +226,7 @@ impl Demands {
         demand.moved_bytes += arrived_bytes + demand.free_bytes.abs_diff(free_bytes);
         (demand.backlog_bytes, demand.free_bytes) = (backlog_bytes, free_bytes);
         let step = if demand.rejects.is_some() { STEP_BYTES.min(free_bytes / 4 / demand.nodes) } else { STEP_BYTES };
-        self.read_bytes += if demand.rejects.is_some() { arrived_bytes } else { 0 };
-        let read_bytes_max = self.memory_bytes.map_or(STEP_BYTES, |bytes| bytes / READ_DIVISOR);
-        let is_due = demand.moved_bytes > step || self.read_bytes > read_bytes_max;
+        let is_due = demand.moved_bytes > step;
         if is_due {
             demand.moved_bytes = 0;
         }
@@ -330,8 +323,13 @@ mod tests {
             let name = GroupName::new(name).unwrap();
             demands.open(&name, VBucketId(0), Epoch(1));
             demands.set_share(&name, Some((UserId(user), 0)));
-            let rejects =
-                Rejects { patterns: Vec::new(), key_partitions: Vec::new(), message_bytes_max: 1, cure: String::new() };
+            let rejects = Rejects {
+                patterns: Vec::new(),
+                key_partitions: Vec::new(),
+                message_bytes_max: 1,
+                cure: String::new(),
+                history_until: None,
+            };
             demands.set_rejects(&name, Some(rejects));
             demands.divide_share(&name, is_rival, 900);
             let mut answer = leases.handle_round(Timestamp(1), demands.round(Timestamp(1), 1).0, room(0, 0));
@@ -352,6 +350,7 @@ mod tests {
                 key_partitions: Vec::new(),
                 message_bytes_max: 1,
                 cure: String::new(),
+                history_until: None,
             }),
         );
         demands.update(Timestamp(1), &name, 0, 900, 0);

@@ -13,6 +13,7 @@ mod versions;
 
 use std::collections::BTreeMap;
 
+use broky_proto::id::VBucketId;
 use broky_records::NodeRoom;
 use serde::{Deserialize, Serialize};
 
@@ -58,12 +59,20 @@ pub struct Grant {
     pub cure: String,
     /// The new allowance.
     bytes: u64,
-    /// The group's [debt](debt), without the bytes that the answer will report.
-    #[serde(default)]
-    debt_bytes: i64,
+    /// While the group reads its history: when that ended, in Unix nanoseconds. The nodes pin no older message.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history_until: Option<i64>,
     /// The user for whose share the gate is a [rival](share).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rival_in: Option<u64>,
+}
+
+/// The gates that the records at one shard call for. A new process asks for them, because a coordinator may not run yet.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct StoredGates {
+    /// The vbuckets that the shard leads.
+    pub(crate) vbuckets: Vec<VBucketId>,
+    pub(crate) grants: Vec<Grant>,
 }
 
 /// The answer to a [`Round`].

@@ -88,6 +88,8 @@ struct Account {
     backlogs: AtomicUsize,
     retained_bytes: AtomicUsize,
     promised_bytes: AtomicUsize,
+    held_bytes: AtomicUsize,
+    job_bytes: AtomicUsize,
     /// 0 stands for `None`.
     oldest: AtomicU64,
     census: PublishedCensus,
@@ -133,6 +135,15 @@ pub(crate) struct CopyUsage {
     pub(crate) retained_bytes: usize,
     /// The values and records that leaders have yet to send for accepted copies.
     pub(crate) promised_bytes: usize,
+}
+
+/// The memory that the [pins](crate::pins) of groups keep in the log.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) struct PinUsage {
+    /// The messages from the first pinned one of each vbucket on.
+    pub(crate) held_bytes: usize,
+    /// The pinned messages themselves, as the backlogs of their groups will count them.
+    pub(crate) job_bytes: usize,
 }
 
 impl Budget {
@@ -370,11 +381,33 @@ impl Budget {
     /// Counts new blocks of this size, while the node keeps `kept_bytes` that it cannot evict. The measure is the log of the
     /// smallest node, because a group can continue there. Spared blocks shorten the log of the other keys.
     pub(crate) fn add_turnover(&self, bytes: usize, kept_bytes: usize, spared_bytes: usize) {
-        let (limit, target) =
-            self.smaller_bytes().map_or((self.limit_bytes, self.target_bytes()), |it| (it, it - it / 8));
-        let room_bytes = target.saturating_sub(kept_bytes).max(limit.div_ceil(8));
+        let room_bytes = self.smallest_room_bytes(kept_bytes);
         let log_bytes = room_bytes - spared_bytes.min(three_quarters(room_bytes));
         self.turnover.logs.fetch_add(((bytes as u64) << 32) / log_bytes as u64, Relaxed);
+    }
+
+    /// The room for the history at the smallest node, beside `kept_bytes` that it cannot evict.
+    fn smallest_room_bytes(&self, kept_bytes: usize) -> usize {
+        let (limit, target) =
+            self.smaller_bytes().map_or((self.limit_bytes, self.target_bytes()), |it| (it, it - it / 8));
+        target.saturating_sub(kept_bytes).max(limit.div_ceil(8))
+    }
+
+    /// The limits of a node's pins. They may hold half of the history. The backlogs exceed their share by the pinned jobs at most,
+    /// and must stay below the limit of all groups.
+    pub(crate) fn pins_max(&self, kept_bytes: usize) -> PinUsage {
+        let job_bytes = self.smaller_bytes().unwrap_or(self.limit_bytes) / 8;
+        PinUsage { held_bytes: self.smallest_room_bytes(kept_bytes) / 2, job_bytes }
+    }
+
+    /// Updates the pins in the account of the shard `me`, and returns those of the whole node.
+    pub(crate) fn exchange_pins(&self, me: ShardId, own: PinUsage) -> PinUsage {
+        let mut sum = PinUsage::default();
+        for (shard, account) in (0..).map(ShardId).zip(self.accounts.iter()) {
+            sum.held_bytes += exchange(&account.held_bytes, (shard == me).then_some(own.held_bytes));
+            sum.job_bytes += exchange(&account.job_bytes, (shard == me).then_some(own.job_bytes));
+        }
+        sum
     }
 
     /// The limit of the cluster's smallest node, if that is below this node's.
@@ -489,15 +522,8 @@ impl Budget {
     pub(crate) fn exchange_copies(&self, me: ShardId, own: CopyUsage) -> CopyUsage {
         let mut sum = CopyUsage::default();
         for (shard, account) in (0..).map(ShardId).zip(self.accounts.iter()) {
-            let exchange = |counter: &AtomicUsize, bytes: usize| {
-                let bytes = bytes.next_multiple_of(GRAIN_BYTES);
-                if shard == me && counter.load(Relaxed) != bytes {
-                    counter.store(bytes, Relaxed);
-                }
-                counter.load(Relaxed)
-            };
-            sum.retained_bytes += exchange(&account.retained_bytes, own.retained_bytes);
-            sum.promised_bytes += exchange(&account.promised_bytes, own.promised_bytes);
+            sum.retained_bytes += exchange(&account.retained_bytes, (shard == me).then_some(own.retained_bytes));
+            sum.promised_bytes += exchange(&account.promised_bytes, (shard == me).then_some(own.promised_bytes));
         }
         sum
     }
@@ -538,6 +564,16 @@ impl Budget {
             oldest: sum.oldest.into_iter().chain(usage.oldest).min(),
         })
     }
+}
+
+/// Reads a counter of an account. The account's own shard first sets it.
+fn exchange(counter: &AtomicUsize, own_bytes: Option<usize>) -> usize {
+    if let Some(bytes) = own_bytes.map(|bytes| bytes.next_multiple_of(GRAIN_BYTES))
+        && counter.load(Relaxed) != bytes
+    {
+        counter.store(bytes, Relaxed);
+    }
+    counter.load(Relaxed)
 }
 
 pub(crate) fn three_quarters(bytes: usize) -> usize {

@@ -48,6 +48,14 @@ impl Copied {
         self.publish(delivery);
     }
 
+    /// Call this when the node has evicted messages that other replicas pin.
+    pub(crate) fn note_early_eviction(&mut self, config: &ShardConfig, delivery: &mut Delivery) {
+        if self.stage != Stage::Arriving {
+            self.stage = Stage::Arrived(config.memory.stamp());
+        }
+        self.publish(delivery);
+    }
+
     /// Call this when a part of the log has been replaced.
     pub(super) fn expire(&mut self, config: &ShardConfig, arenas: &Arenas, delivery: &mut Delivery) {
         let Stage::Arrived(arrival) = self.stage else { return };

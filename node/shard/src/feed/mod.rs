@@ -35,7 +35,20 @@ impl Feeder<'_> {
     pub(crate) fn append_committed(&mut self, kind: Kind, block: Block, entries: &mut Vec<Entry>, out: &mut Outbox) {
         self.stats.blocks += 1;
         self.stats.block_bytes += block.framed.len() as u64;
+        if !self.memory.pins.has_gates() {
+            return self.append(kind, block, entries, out);
+        }
+        self.append_pinned(kind, block, entries, out);
+    }
+
+    #[inline(never)]
+    fn append_pinned(&mut self, kind: Kind, block: Block, entries: &mut Vec<Entry>, out: &mut Outbox) {
+        if entries.is_empty() {
+            *entries = entries_of(&block);
+        }
+        self.memory.pins.note_block(kind, &block, entries, self.delivery.feed());
         self.append(kind, block, entries, out);
+        self.memory.pins.recount(self.delivery.feed());
     }
 
     /// Delivers messages to readers without adding them to a log of this node.

@@ -9,8 +9,10 @@ use broky_delivery::Work;
 
 use super::Allocator;
 use super::free::{Attempt, Extent};
+use super::order::Round;
 use crate::chores::Chore;
 use crate::outbox::Outbox;
+use crate::pins::GroupOffsets;
 
 /// The chore may owe the sparing of so many arenas. Half of that slows floods down.
 pub(super) const OWED_ARENAS_MAX: usize = 4;
@@ -35,6 +37,7 @@ impl Allocator<'_> {
         if self.memory.ahead.attempt.is_none() {
             self.memory.order.end_step();
         }
+        self.watch_pins(out);
     }
 
     /// Evicts now, if the chore would be too late. If `need` is given, an arena for `need` more bytes has to fit as well.
@@ -50,6 +53,17 @@ impl Allocator<'_> {
         let evicted = self.evict(need, extent, &mut attempt, out);
         self.continue_later(evicted.is_paused, attempt, out);
         evicted.fits
+    }
+
+    /// Removes the pins below these floors, and evicts the messages that only they have kept.
+    pub(crate) fn handle_floors(&mut self, floors: &GroupOffsets, out: &mut Outbox) {
+        let blocked = self.memory.pins.blocked();
+        self.memory.pins.handle_floors(floors, self.delivery.feed());
+        // The smaller histories need no longer give way for a pinned one.
+        if let Some(attempt) = self.memory.ahead.attempt.as_mut().filter(|_| self.memory.pins.blocked() < blocked) {
+            attempt.largest = Round::default();
+        }
+        self.enforce_budget(out);
     }
 
     /// Frees memory at the request of another shard.

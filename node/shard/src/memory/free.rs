@@ -9,6 +9,8 @@
 //!
 //! [`super::ahead`] divides this work into steps.
 
+use broky_proto::planted::Bug;
+
 use super::order::{Evictor, Round, SPARING_PACE};
 use super::{Allocator, apart_bytes, cost};
 use crate::budget::Stamp;
@@ -24,6 +26,10 @@ const THINNED_ARENAS_MAX: usize = 4;
 
 /// The fixed margin of the process covers the allocator's waste for values and groups of this size.
 const COVERED_BYTES: usize = 32 << 20;
+
+/// Pins may exceed the node's limit by a quarter, and by so much of the process's fixed margin. A small node needs that for the
+/// records of a few large jobs.
+const OVERFILL_BYTES: usize = 32 << 20;
 
 /// Where [`Allocator::evict`] pauses, although the node is above its goal.
 #[derive(Clone, Copy)]
@@ -56,7 +62,7 @@ pub(super) struct Attempt {
     neutral_bytes: usize,
     /// Whether the attempt is for a new arena, and has not yet asked the other shards for their part.
     must_ask: bool,
-    largest: Round,
+    pub(super) largest: Round,
 }
 
 impl Allocator<'_> {
@@ -80,7 +86,10 @@ impl Allocator<'_> {
 
     /// Evicts spared messages that give way, down to `bytes_max`. Returns false when it has paused.
     pub(super) fn evict_spared_to(&mut self, bytes_max: usize, extent: Extent, attempt: &mut Attempt) -> bool {
-        while self.delivery.feed().spared_bytes() > bytes_max && self.evict_spared(attempt) {
+        while self.delivery.feed().spared_bytes() > bytes_max
+            && !self.memory.pins.awaits_gates
+            && self.evict_spared(attempt)
+        {
             if self.may_pause(extent, self.node_bytes()) {
                 return false;
             }
@@ -133,10 +142,14 @@ impl Allocator<'_> {
             if self.may_pause(extent, used) {
                 break (Evicted { fits: true, is_paused: true }, !self.fits(used));
             }
+            if self.lacks_gates(used) {
+                break (Evicted { fits: true, is_paused: false }, false);
+            }
             let fits = self.fits(used);
             let has_progress = self.memory.arenas.release_spare(need)
                 || self.evict_spared(attempt)
-                || if fits { self.sweep_in_turn() } else { self.evict_urgently(own_growth, attempt) };
+                || if fits { self.sweep_in_turn() } else { self.evict_urgently(own_growth, attempt) }
+                || self.abandon_pins(used);
             if !has_progress {
                 let is_neutral = growth > 0 && self.used_bytes() + growth <= bytes_before;
                 break (Evicted { fits: fits || is_neutral, is_paused: false }, true);
@@ -191,7 +204,7 @@ impl Allocator<'_> {
     }
 
     pub(super) fn keep_census_fresh(&mut self) {
-        if self.memory.order.is_stale(self.config) {
+        if self.memory.order.is_stale(self.config, self.memory.pins.blocked()) {
             self.take_census();
         }
     }
@@ -275,6 +288,26 @@ impl Allocator<'_> {
         is_worth_it && self.evictor().evict_largest_spared(&mut attempt.largest) || self.sweep()
     }
 
+    /// Whether the eviction must wait for the gates, while the node needs `used_bytes`.
+    fn lacks_gates(&self, used_bytes: usize) -> bool {
+        self.memory.pins.awaits_gates && !self.is_overfilled(used_bytes) && !Bug::EvictWithoutGates.is_planted()
+    }
+
+    /// Gives up some pins if they hold half of the memory of an overfilled node.
+    fn abandon_pins(&mut self, used_bytes: usize) -> bool {
+        let ShardConfig { memory, shard, .. } = self.config;
+        let is_led = |vbucket| self.logs.replica(vbucket).is_some_and(|replica| replica.leader().is_some());
+        self.is_overfilled(used_bytes)
+            && memory.exchange_pins(*shard, self.memory.pins.usage()).held_bytes > memory.limit_bytes() / 2
+            && self.memory.pins.abandon(self.delivery.feed(), is_led)
+    }
+
+    /// Whether the node would use up the margin of its process, even without the uncommitted messages.
+    fn is_overfilled(&self, used_bytes: usize) -> bool {
+        let excess_bytes_max = self.config.memory.limit_bytes() / 4 + OVERFILL_BYTES + self.logs.pending.bytes();
+        !self.fits(used_bytes.saturating_sub(excess_bytes_max))
+    }
+
     fn sweep(&mut self) -> bool {
         // Without a closed arena, a sweep frees only the memory outside the arenas, and readers miss the newest messages.
         if self.memory.arenas.oldest_closed().is_none() && self.memory.apart_bytes < self.config.memory.arena_bytes() {
@@ -298,6 +331,13 @@ impl Allocator<'_> {
 
     fn evictor(&mut self) -> Evictor<'_> {
         let Self { config, memory, delivery, logs, stats, .. } = self;
-        Evictor { config, order: &mut memory.order, delivery, replicas: &mut logs.replicas, stats }
+        Evictor {
+            config,
+            order: &mut memory.order,
+            pins: &mut memory.pins,
+            delivery,
+            replicas: &mut logs.replicas,
+            stats,
+        }
     }
 }

@@ -35,6 +35,7 @@ use crate::logs::Logs;
 use crate::logs::block::APART;
 use crate::logs::writers::SetId;
 use crate::outbox::Outbox;
+use crate::pins::Pins;
 use crate::readers::Readers;
 use crate::shares::exchange_oldest;
 use crate::stats::ShardStats;
@@ -56,6 +57,7 @@ pub(crate) struct Memory {
     apart_bytes: usize,
     received: Received,
     pub(crate) order: Order,
+    pub(crate) pins: Pins,
     ahead: Ahead,
     pub(crate) producers: ProducerCounts,
     /// Whether uncommitted blocks may hold retained values.
@@ -83,6 +85,7 @@ impl Memory {
             apart_bytes: 0,
             received: Received::default(),
             order: Order::default(),
+            pins: Pins::new(config.vbuckets),
             ahead: Ahead::default(),
             producers: ProducerCounts::new(config.vbuckets, config.memory.retries().clone()),
             has_pending_values: false,
@@ -103,7 +106,10 @@ impl Memory {
     #[inline]
     pub(crate) fn used_bytes(&self, delivery: &Delivery) -> usize {
         let own = self.arenas.bytes() + self.overhead_bytes + self.producers.bytes() + self.group_heap_bytes;
-        own + delivery.retained().bytes() + delivery.feed().spared_bytes() + self.interest_bytes
+        own + delivery.retained().bytes()
+            + delivery.feed().spared_bytes()
+            + self.interest_bytes
+            + self.pins.heap_bytes()
     }
 
     /// The memory of groups at all shards of the node.
@@ -199,6 +205,28 @@ impl Allocator<'_> {
         let has_grown = bytes > self.memory.heaps.insert(heap, bytes).unwrap_or(0);
         self.memory.group_heap_bytes = self.memory.heaps.values().sum();
         self.note_heap(has_grown, out);
+    }
+
+    /// Compares the node's pins with their limits, and asks for floors when it needs them.
+    #[inline]
+    pub(crate) fn watch_pins(&mut self, out: &mut Outbox) {
+        if self.memory.pins.has_gates() {
+            out.wants_floors |= self.weigh_pins();
+        }
+    }
+
+    /// Returns whether the shard newly needs floors.
+    pub(crate) fn weigh_pins(&mut self) -> bool {
+        let ShardConfig { memory, shard, .. } = self.config;
+        let mut node = memory.exchange_pins(*shard, self.memory.pins.usage());
+        // Pins may hold the uncommitted messages soon.
+        node.held_bytes += self.logs.pending.bytes();
+        // Each push comes here, so it reads the other shards' values and groups only when the limit can matter.
+        let mut max = memory.pins_max(usize::MAX);
+        if node.held_bytes > max.held_bytes / 4 {
+            max = memory.pins_max(self.memory.unevictable_bytes(self.config, self.delivery.retained()));
+        }
+        self.memory.pins.weigh(node, max)
     }
 
     /// Counts the interests of other nodes, up to their room. They exceed it after a failover, or when values have grown. Only

@@ -8,6 +8,8 @@
 //!
 //! A spared block is copied again when some of its vbuckets leave. So histories of similar size shrink together, in a *round*
 //! that visits each block once.
+//!
+//! [Pinned](crate::pins) messages never give way. A history that begins with one does not count among the largest.
 
 use std::collections::BTreeSet;
 
@@ -20,6 +22,7 @@ use broky_replication::Replica;
 use crate::budget::census::{Census, EXPIRED_DIVISOR};
 use crate::budget::three_quarters;
 use crate::config::ShardConfig;
+use crate::pins::Pins;
 use crate::stats::ShardStats;
 
 /// While the memory has a reserve, each new byte allows the shard to spare so many bytes.
@@ -52,6 +55,8 @@ pub(crate) struct Order {
     needs_time: bool,
     /// Whether the census has used a far earlier time, as after a start or a pause, or has counted other copies as dropped.
     is_outdated: bool,
+    /// The number of vbuckets that pins have blocked, at the time of the census.
+    blocked: usize,
     /// The memory that the shard may spare before it gets further messages.
     pub(super) allowance_bytes: usize,
     /// The node's memory that the history leaves to the allocator and the rest of the process. Each census renews it.
@@ -86,6 +91,7 @@ pub(super) struct Round {
 pub(super) struct Evictor<'a> {
     pub(super) config: &'a ShardConfig,
     pub(super) order: &'a mut Order,
+    pub(super) pins: &'a mut Pins,
     pub(super) delivery: &'a mut Delivery,
     pub(super) replicas: &'a mut VBucketMap<Option<Replica>>,
     pub(super) stats: &'a mut ShardStats,
@@ -122,11 +128,13 @@ impl Order {
     }
 
     /// Whether so much has changed that the rule needs a new census.
-    pub(super) fn is_stale(&self, config: &ShardConfig) -> bool {
+    pub(super) fn is_stale(&self, config: &ShardConfig, blocked: usize) -> bool {
         let vbuckets = usize::from(config.vbuckets.get());
         let arena_bytes = config.memory.arena_bytes();
         let cheap_bytes = (CHEAP_CENSUS_BYTES_PER_VBUCKET * vbuckets).clamp(arena_bytes / 2, 2 * arena_bytes);
-        self.is_outdated || self.changed_bytes >= cheap_bytes.max(CENSUS_BYTES_PER_VBUCKET * vbuckets)
+        self.is_outdated
+            || self.blocked != blocked
+            || self.changed_bytes >= cheap_bytes.max(CENSUS_BYTES_PER_VBUCKET * vbuckets)
     }
 
     /// Whether a history of another shard has grown much since the census.
@@ -161,12 +169,13 @@ impl Evictor<'_> {
         let order = &mut *self.order;
         if order.spared_bytes() > three_quarters(room_bytes) {
             order.crowded_bytes = Some(three_quarters(order.own.plus(order.others).largest_spared));
-        } else if order.spared_bytes() < room_bytes / 3 * 2 {
+        } else if order.spared_bytes() < room_bytes / 3 * 2 || self.pins.blocked() < order.blocked {
             order.crowded_bytes = None;
         }
         order.rule.large_bytes = order.rule.large_bytes.min(order.crowded_bytes.unwrap_or(usize::MAX));
         order.changed_bytes = 0;
         order.is_outdated = false;
+        order.blocked = self.pins.blocked();
         order.needs_time = order.awaits_expiry;
         self.plan_round();
         memory.publish_census(*shard, self.order.own);
@@ -176,7 +185,8 @@ impl Evictor<'_> {
     fn measure(&mut self) {
         let feed = self.delivery.feed();
         let Order { own, others, rule, awaits_expiry, .. } = self.order;
-        let used = || feed.holdings().filter(|(id, _)| is_used(self.replicas, *id, feed.view(*id))).map(|(_, it)| it);
+        let free = || feed.holdings().filter(|(id, _)| !self.pins.is_blocked(*id));
+        let used = || free().filter(|(id, _)| is_used(self.replicas, *id, feed.view(*id))).map(|(_, it)| it);
         *own = Census { spared: feed.spared_bytes(), ..Census::default() };
         *awaits_expiry = false;
         for holding in used() {
@@ -185,8 +195,8 @@ impl Evictor<'_> {
             own.expired += holding.expired_bytes(rule.cluster_ns, enough_bytes);
             *awaits_expiry |= holding.oldest_expiry_ns().is_some_and(|ns| ns >= rule.cluster_ns) || own.expired > 0;
         }
-        own.largest = feed.holdings().map(|(_, holding)| holding.bytes()).max().unwrap_or(0);
-        own.unused = feed.holdings().map(|(_, holding)| holding.bytes()).sum::<usize>() - own.total;
+        own.largest = free().map(|(_, holding)| holding.bytes()).max().unwrap_or(0);
+        own.unused = free().map(|(_, holding)| holding.bytes()).sum::<usize>() - own.total;
         if Bug::KeepExpired.is_planted() {
             own.expired = 0;
         }
@@ -195,7 +205,11 @@ impl Evictor<'_> {
             own.to_spare += holding.recent_bytes();
             own.largest_spared = own.largest_spared.max(holding.bytes());
         }
-        own.largest_spared = own.largest_spared.max(largest_spared(feed));
+        own.largest_spared = own.largest_spared.max(largest_spared(feed, self.pins));
+        if self.pins.blocked() > 0 {
+            let blocked = feed.holdings().filter(|(id, _)| self.pins.is_blocked(*id));
+            own.to_spare += blocked.map(|(_, holding)| holding.recent_bytes()).sum::<usize>();
+        }
     }
 
     /// Finds the spared histories that give way. They begin a round, unless one is under way.
@@ -206,6 +220,7 @@ impl Evictor<'_> {
         let begins_round = regular.queue.is_empty();
         for (id, holding) in feed.holdings() {
             if let Some(oldest) = holding.oldest_spared()
+                && !self.pins.is_blocked(id)
                 && rule.gives_way(holding, || is_used(self.replicas, id, feed.view(id)))
             {
                 own.giving_way += holding.bytes();
@@ -219,8 +234,10 @@ impl Evictor<'_> {
         let rule = self.order.rule;
         let replicas = &*self.replicas;
         let oldest = self.delivery.feed().oldest_recent();
-        let thinned =
-            self.delivery.thin(oldest, |id, holding, view| rule.gives_way(holding, || is_used(replicas, id, view)))?;
+        let pinned = self.pins.kept_in(oldest, self.delivery.feed());
+        let thinned = self.delivery.thin(oldest, |id, holding, view| {
+            pinned.binary_search(&id).is_err() && rule.gives_way(holding, || is_used(replicas, id, view))
+        })?;
         self.note_thinned(&thinned);
         Some(thinned)
     }
@@ -240,8 +257,8 @@ impl Evictor<'_> {
             return true;
         }
         let feed = self.delivery.feed();
-        round.goal_bytes = three_quarters(largest_spared(feed));
-        let large = feed.holdings().filter(|(_, holding)| holding.bytes() >= round.goal_bytes);
+        round.goal_bytes = three_quarters(largest_spared(feed, self.pins));
+        let large = feed.holdings().filter(|(id, it)| it.bytes() >= round.goal_bytes && !self.pins.is_blocked(*id));
         round.queue = large.filter_map(|(vbucket, holding)| Some((holding.oldest_spared()?, vbucket))).collect();
         self.step(round)
     }
@@ -249,11 +266,15 @@ impl Evictor<'_> {
     /// Thins the oldest block of a round. Returns false when the round has ended.
     fn step(&mut self, round: &mut Round) -> bool {
         let rule = Rule { large_bytes: round.goal_bytes, ..self.order.rule };
+        let blocked = self.pins.blocked();
         while let Some(&(seq, _)) = round.queue.first() {
             let feed = self.delivery.feed();
             let at_block = round.queue.extract_if(..(seq.next(), VBucketId(0)), |_| true).map(|(_, vbucket)| vbucket);
-            let gives_way =
-                |id: &VBucketId| rule.gives_way(feed.holding(*id), || is_used(self.replicas, *id, feed.view(*id)));
+            let pinned = self.pins.kept_in(seq, feed);
+            let gives_way = |id: &VBucketId| {
+                pinned.binary_search(id).is_err()
+                    && rule.gives_way(feed.holding(*id), || is_used(self.replicas, *id, feed.view(*id)))
+            };
             let chosen: Vec<VBucketId> = at_block.filter(gives_way).collect();
             // Another round may have taken the block.
             let is_left = chosen.iter().any(|id| feed.holding(*id).oldest_spared() == Some(seq));
@@ -262,7 +283,8 @@ impl Evictor<'_> {
             }
             let feed = self.delivery.feed();
             round.queue.extend(chosen.iter().filter_map(|id| Some((feed.holding(*id).oldest_spared()?, *id))));
-            if is_left {
+            // A newly blocked history changes the goal, so the caller must look again.
+            if is_left || self.pins.blocked() > blocked {
                 return true;
             }
         }
@@ -270,6 +292,7 @@ impl Evictor<'_> {
     }
 
     fn note_thinned(&mut self, Thinned { kind, block, evicted_messages }: &Thinned) {
+        self.pins.recount(self.delivery.feed());
         self.order.changed_bytes += block.framed.len() + block.overhead_bytes();
         self.order.work.count_entries(ENTRIES_PER_BLOCK + block.runs.len());
         if *evicted_messages < block.messages {
@@ -298,8 +321,9 @@ fn census_of_others(config: &ShardConfig) -> Census {
     config.memory.censuses(config.shard).fold(Census::default(), |sum, (_, census)| sum.plus(census))
 }
 
-fn largest_spared(feed: &Feed) -> usize {
-    feed.holdings().filter(|(_, it)| it.oldest_spared().is_some()).map(|(_, it)| it.bytes()).max().unwrap_or(0)
+fn largest_spared(feed: &Feed, pins: &Pins) -> usize {
+    let spared = feed.holdings().filter(|(id, it)| it.oldest_spared().is_some() && !pins.is_blocked(*id));
+    spared.map(|(_, it)| it.bytes()).max().unwrap_or(0)
 }
 
 /// False when the node has dropped its copy of a vbucket, and no reader wants the vbucket.

@@ -34,11 +34,13 @@ use crate::config::ShardConfig;
 use crate::copies::Copies;
 use crate::feed::{Feeder, Turnover};
 use crate::follower::{Follower, FromLeaders};
+use crate::gates::{Gate, Gates};
 use crate::ids::ShardId;
 use crate::leader::{Leader, Leading};
 use crate::logs::Logs;
 use crate::memory::{Allocator, Heap, Memory};
 use crate::outbox::Outbox;
+use crate::pins::{GroupOffsets, Urgency};
 use crate::post::Item;
 use crate::readers::{Poster, Readers};
 use crate::relay::histories::Fetcher;
@@ -47,7 +49,6 @@ use crate::relay::visible::Switch;
 use crate::roles::Roles;
 use crate::roles::recovery::Recovered;
 use crate::stats::ShardStats;
-use crate::store::gates::{Gate, Gates};
 use crate::store::{Admission, Store};
 use crate::values::{Retainer, Retention};
 
@@ -209,7 +210,38 @@ impl Shard {
     /// Replaces the gates of the groups that reject pushes while their backlog is full. All shards of a node get the
     /// same gates. Takes O(patterns and key_partitions of all gates).
     pub fn set_gates(&mut self, gates: Vec<Arc<Gate>>) {
+        self.memory.pins.set_gates(&gates, self.delivery.feed());
         self.admission.gates = Gates::new(gates);
+        self.allocator().weigh_pins();
+    }
+
+    /// Makes the shard of a new process evict nothing, and reject pushes when it is full, until [`Shard::handle_all_gates`].
+    pub fn await_gates(&mut self) {
+        self.memory.pins.awaits_gates = true;
+    }
+
+    /// Call this when [`Shard::set_gates`] has had the gates of all stored groups.
+    pub fn handle_all_gates(&mut self, out: &mut Outbox) {
+        self.memory.pins.awaits_gates = false;
+        self.allocator().enforce_budget(out);
+    }
+
+    /// The floors that the shard needs from some groups to remove their oldest pins, and how soon to call this again. Also call
+    /// it after [`Outbox::wants_floors`].
+    pub fn ask_floors(&mut self) -> (GroupOffsets, Urgency) {
+        self.allocator().weigh_pins();
+        self.memory.pins.ask()
+    }
+
+    /// Removes the pins below the floors of groups, and evicts the messages that only they have kept.
+    pub fn handle_floors(&mut self, floors: &GroupOffsets, out: &mut Outbox) {
+        self.allocator().handle_floors(floors, out);
+    }
+
+    /// The memory of the messages that pins keep from the eviction, in bytes.
+    #[must_use]
+    pub fn held_by_pins(&self) -> usize {
+        self.memory.pins.usage().held_bytes
     }
 
     /// Replaces the users' limits and shares. All shards of a node get the same quotas. Takes O(retained
@@ -276,6 +308,7 @@ impl Shard {
         let Self { delivery, memory, config, cluster, logs, admission, leading, stats, .. } = self;
         Store {
             retained: delivery.retained(),
+            pins: &memory.pins,
             group_heap_bytes: memory.group_heap_bytes,
             config,
             cluster,

@@ -106,11 +106,13 @@ impl Shard {
                 self.evict(now, displaced_max(push.entries.len(), bytes_of(push)), out);
             }
         }
-        if let Err(refusal) = self.check_uncommitted(value_limit, push).and_then(|()| self.make_room_for(push, out)) {
+        let checked = self.check_gates_known(value_limit).and_then(|()| self.check_uncommitted(value_limit, push));
+        if let Err(refusal) = checked.and_then(|()| self.make_room_for(push, out)) {
             let outcome = self.store().refuse(push, &refusal);
             out.replies.push(Reply { ticket, outcome });
             return;
         }
+        self.allocator().watch_pins(out);
         let pushed_before = self.stats.pushed_messages;
         let other_form =
             push.other_form.map(|(producer, sequence)| Box::new(Push { producer, sequence, ..push.clone() }));
@@ -132,6 +134,16 @@ impl Shard {
             self.memory.has_pending_values = true;
             self.publish_usage();
         }
+    }
+
+    /// Rejects a client's push while a full node may not evict.
+    #[inline]
+    fn check_gates_known(&self, value_limit: ValueLimit) -> Result<(), Arc<str>> {
+        let is_full = || self.config.memory.used_bytes() > self.config.memory.target_bytes();
+        if self.memory.pins.awaits_gates && value_limit == ValueLimit::Enforced && is_full() {
+            return Err("the node has just started, and does not know yet which messages it may evict".into());
+        }
+        Ok(())
     }
 
     /// Limits a client's push while a member of its ISR has no link. No window holds such a push back, and that follower
@@ -216,6 +228,10 @@ impl Shard {
         self.deliver_committed(out);
         self.defer_forgetting(out);
         self.allocator().enforce_budget(out);
+        if self.memory.pins.has_abandoned {
+            self.memory.pins.has_abandoned = false;
+            self.turnover.copied.note_early_eviction(&self.config, &mut self.delivery);
+        }
         self.follower().acknowledge(out);
     }
 

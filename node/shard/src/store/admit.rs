@@ -9,12 +9,13 @@ use std::sync::Arc;
 use broky_delivery::{Quota, is_evictable, is_record};
 use broky_proto::id::{Epoch, Member, Offset, VBucketId};
 use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
+use broky_proto::system::is_own_key;
 use broky_proto::v1::ErrorCode;
 use broky_proto::wire::{Entry, Fields, Stored, Terms, stored_len};
 use broky_replication::Verdict;
 
-use super::gates::Gate;
 use super::{Store, Storing, ValueLimit};
+use crate::gates::Gate;
 use crate::logs::block::scan;
 use crate::logs::kept::Kept;
 use crate::outcome::reason::Reason;
@@ -43,7 +44,7 @@ impl Store<'_> {
         storing.has_limits
             && (storing.conditions.is_some()
                 || self.may_exceed_values(storing)
-                || storing.is_gated && self.admission.gates.want_any(storing.request, run))
+                || storing.is_gated && (self.pins.is_crowded() || self.admission.gates.want_any(storing.request, run)))
     }
 
     /// Whether the request may contain retained values that exceed a limit.
@@ -143,10 +144,16 @@ impl Store<'_> {
             return Err((ErrorCode::MessageTooLarge, gate.too_large.clone()));
         }
         // Jobs from a backup may exceed the limit. `broky restore` has asked the group for its room.
-        if let Some(gate) = gates.clone().find(|gate| restored.is_none() && !gate.is_open(&self.config.memory)) {
+        if let Some(gate) = gates.clone().find(|gate| restored.is_none() && !gate.is_open()) {
             return Err((ErrorCode::BacklogFull, gate.full.clone()));
         }
         charges.gate_bytes = gates.next().map(|_| bytes);
+        drop(gates);
+        if let Some(reason) = self.pins.rejects(vbucket, self.admission.gates.numbers_of(storing.request, entry))
+            && !is_own_key(entry.key.of(message))
+        {
+            return Err((ErrorCode::BacklogFull, reason.clone()));
+        }
         charges.restored_for = restored.as_ref().map(|it| it.group.clone());
         Ok(())
     }

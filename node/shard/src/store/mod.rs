@@ -3,17 +3,15 @@
 mod admit;
 pub(crate) mod conditions;
 pub(crate) mod early;
-pub(crate) mod gates;
 pub(crate) mod held;
 mod push;
 pub(crate) mod retries;
-pub(crate) mod unread;
 
 use self::early::EarlyRejections;
-use self::gates::Gates;
 use self::held::Held;
 pub use self::push::ValueLimit;
 pub(crate) use self::push::{Store, Storing, room_needed};
+use crate::gates::Gates;
 
 /// The state that decides whether a push is stored now, waits, or is rejected.
 #[derive(Debug)]

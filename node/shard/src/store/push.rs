@@ -26,6 +26,7 @@ use crate::logs::writers::SetId;
 use crate::outbox::Outbox;
 use crate::outcome::reason::Reason;
 use crate::outcome::{Exception, ExceptionKind, PartOutcome, Reply, exception};
+use crate::pins::Pins;
 use crate::stats::ShardStats;
 
 /// The state of one push request while the shard stores its messages.
@@ -40,7 +41,7 @@ pub(crate) struct Storing<'a> {
     /// The reply that waits for the request's blocks; `None` when the producer does not wait for the commit.
     pub(super) reply: Option<ReplyKey>,
     pub(super) value_limit: ValueLimit,
-    /// Whether the gate of a group wants a message of the request.
+    /// Whether the gate of a group wants a message of the request, or pins may reject one.
     pub(super) is_gated: bool,
     /// Whether the request is gated, or has retained values. Other requests need no check of single messages.
     pub(super) has_limits: bool,
@@ -64,6 +65,7 @@ pub(crate) struct Store<'a> {
     pub(crate) config: &'a ShardConfig,
     pub(crate) cluster: &'a ClusterView,
     pub(crate) retained: &'a Retained,
+    pub(crate) pins: &'a Pins,
     pub(crate) logs: &'a mut Logs,
     pub(crate) admission: &'a mut Admission,
     pub(crate) leading: &'a mut Leading,
@@ -89,7 +91,8 @@ impl Store<'_> {
         };
         let (rest, outcome) = (push.entries.as_slice(), PartOutcome::default());
         let conditions = push.has_conditions.then(|| self.begin_conditions(request, rest));
-        let is_gated = value_limit == ValueLimit::Enforced && self.admission.gates.want_any(request, rest);
+        let is_gated = value_limit == ValueLimit::Enforced
+            && (self.pins.is_crowded() || self.admission.gates.want_any(request, rest));
         let has_limits = is_gated || push.has_retained;
         let forms = self.minds_identity(push).then_some((push, other_form));
         Storing { now, request, push, forms, rest, reply, value_limit, is_gated, has_limits, outcome, conditions }

@@ -8,17 +8,15 @@ use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
 use broky_proto::v1::ErrorCode::{BacklogFull, MessageTooLarge, NotLeader, OutOfSequence, Unspecified as Stored};
 use broky_proto::v1::{self, ErrorCode};
 use broky_proto::wire::scan_push;
-use broky_shard::{Gate, Outbox, PartOutcome, UnreadPool, ValueLimit};
+use broky_shard::{Gate, Outbox, PartOutcome, ValueLimit};
 use prost::Message as _;
 
 use crate::pair::{Pair, codes, message};
 use crate::world::{MEMORY_BYTES, push_time, ticket_of};
 
 fn gated<const N: usize>(patterns: [&'static str; N]) -> (Pair, [Arc<Gate>; N]) {
-    let pool = UnreadPool::default();
     let gate = |pattern: &'static str| {
-        let gate = Gate::new(format!("g-{pattern}"), InterestKey::parse(&[pattern.into()], &[]).unwrap(), 10_000);
-        Arc::new(gate.with_pool(pool.clone()))
+        Arc::new(Gate::new(format!("g-{pattern}"), InterestKey::parse(&[pattern.into()], &[]).unwrap(), 10_000))
     };
     let (mut pair, gates) = (Pair::new(MEMORY_BYTES), patterns.map(gate));
     pair.leader.set_gates(gates.to_vec());
@@ -120,28 +118,6 @@ fn rejection_of_a_large_request_is_one_outcome_and_survives_forwarding() {
     let answer = part.clone().into_forwarded(1);
     assert!(answer.encoded_len() < 60_000 * 12, "{} bytes", answer.encoded_len());
     assert!(PartOutcome::of_forwarded(answer).1 == part);
-}
-
-#[test]
-fn gates_of_a_full_node_share_a_limit_for_unread_messages() {
-    const KEYS: [&str; 4] = ["a", "b", "c", "d"];
-    let (mut pair, gates) = gated(KEYS);
-    let flood =
-        |pair: &mut Pair, key| (0..400).take_while(|_| pair.push(vec![message(key, 9_000)]) == [Stored]).count();
-    gates.iter().for_each(|gate| assert_eq!(gate.grant(1 << 30), 0));
-    assert_eq!(flood(&mut pair, "a"), 400, "an empty node has no such limit");
-    gates[0].report_unread(0);
-    (0..MEMORY_BYTES / 100_000).for_each(|_| drop(pair.push(vec![message("other", 100_000)])));
-
-    let counts = KEYS.map(|key| flood(&mut pair, key));
-    assert!(counts.iter().all(|count| *count > 0), "{counts:?}");
-    assert!((MEMORY_BYTES / 32..MEMORY_BYTES / 22).contains(&(9_000 * counts.iter().sum::<usize>())), "{counts:?}");
-
-    gates.iter().for_each(|gate| gate.report_unread(0));
-    gates[0].report_unread(MEMORY_BYTES / 80);
-    assert_eq!(flood(&mut pair, "a"), 0, "a group that is far behind gets no trickle");
-    gates[0].report_unread(0);
-    assert_eq!(flood(&mut pair, "a"), counts[0]);
 }
 
 #[test]

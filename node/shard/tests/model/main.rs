@@ -21,6 +21,7 @@ mod model;
 mod order;
 mod outcomes;
 mod pair;
+mod pins;
 mod reader;
 mod retries;
 mod returns;

@@ -23,7 +23,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use broky_group::{GroupName, Round};
+use broky_group::{GroupName, GroupOffsets, Round};
 use broky_host::topology::leaders;
 use broky_mqtt::{Remedy, Selection};
 use broky_proto::id::{Member, Token, VBucketId};
@@ -70,6 +70,10 @@ pub(crate) enum Question {
     DeleteGroup(String),
     /// Renew the allowances for the asking node's groups, and report the room for backlogs.
     Round(Round),
+    /// The floors of groups for the pins that end at these offsets, and whether the groups must raise them at once.
+    Floors(GroupOffsets, bool),
+    /// The gates of the groups whose records the node leads.
+    StoredGates,
     /// The running recoveries of the node, and the finished ones that the cluster has not recorded.
     Recovery,
     /// A node of 0.6.0 knows of recent recoveries.
@@ -175,6 +179,8 @@ impl Admin {
             }
             Question::DeleteGroup(name) => encode(&self.delete_own_group(GroupName::new(&name).ok()?).await),
             Question::Round(round) => encode(&self.answer_round(round).await?),
+            Question::Floors(ends, is_urgent) => encode(&self.own_floors(ends, is_urgent).await?),
+            Question::StoredGates => encode(&self.ask_workers(ToWorker::StoredGates).await?),
             Question::Responders(sought, asked) => encode(&self.time_without_responder(sought, &asked).await?),
             Question::Recovery => encode(&self.own_recovery().await?),
             Question::RememberRecovered(_) => encode(&self.remember_recovered()?),

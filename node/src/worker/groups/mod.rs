@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 use atomic_refcell::AtomicRefCell;
 use broky_group::{
-    Action, CallId, Coordinator, Deletion, GroupName, GroupReport, Host, Options, Settings, ShareRoom, Ticket, Weighed,
-    stored_definitions,
+    Action, CallId, Coordinator, Deletion, GroupName, GroupOffsets, GroupReport, Host, Options, Settings, ShareRoom,
+    StoredGates, Ticket, Weighed, stored_definitions, stored_gates,
 };
 use broky_host::group::share_rooms;
 use broky_host::shard_view::MappedShard;
@@ -145,6 +145,15 @@ impl Driver {
             reports.extend(self.look(|shard| coordinator.report_stored(shard)));
         }
         reports
+    }
+
+    pub(super) fn stored_gates(&self) -> StoredGates {
+        self.look(|shard| stored_gates(shard))
+    }
+
+    /// See [`Coordinator::floors`].
+    pub(super) fn floors(&self, ends: &GroupOffsets, is_urgent: bool) -> GroupOffsets {
+        self.tell(|coordinator, host, out| coordinator.floors(host, ends, is_urgent, out))
     }
 
     /// The node's memory for groups, and the shares of users.

@@ -71,10 +71,16 @@ impl Offsets {
         range.filter(move |(_, (id, _))| is_wanted(id)).map(|((_, offset), _)| *offset)
     }
 
-    /// Whether every offset in `[from, to)` holds a record with the stored state of a consumer group.
+    /// Whether every offset in `[from, to)` holds a record with the stored state of a consumer group. An offset that nobody
+    /// has seen may hold one.
     pub(super) fn are_records(&self, vbucket: VBucketId, from: u64, to: u64) -> bool {
-        let range = self.placed.range((vbucket, from)..(vbucket, to));
-        range.filter(|(_, (id, _))| id.is_record()).count() as u64 == to - from
+        let is_unseen = |offset| self.unseen.iter().any(|(of, offsets)| *of == vbucket && offsets.contains(&offset));
+        (from..to).all(|offset| self.id_at(vbucket, offset).map_or_else(|| is_unseen(offset), MessageId::is_record))
+    }
+
+    /// The offset after the last known message of a vbucket.
+    pub(super) fn end(&self, vbucket: VBucketId) -> u64 {
+        self.placed.range((vbucket, 0)..(vbucket, u64::MAX)).next_back().map_or(0, |((_, offset), _)| offset + 1)
     }
 
     /// The vbucket and the first offset of a stored message.

@@ -1,15 +1,18 @@
 //! Exchanges the rounds of groups between the nodes, with the real demands, leases and gates.
 //!
-//! The simulator leaves out the transport: a round reaches each running node at once, and so does its answer.
+//! The simulator leaves out the transport: a round reaches each running node at once, and so does its answer. The same holds
+//! for the questions for floors.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broky_group::{Answer, Demands, Leases, Round, Sent};
-use broky_host::group::{SharedGate, holds_copy, limits_in_shares, share_rooms};
+use broky_group::{Answer, Demands, GroupOffsets, Leases, Round, Sent, stored_gates};
+use broky_host::group::{FloorsFrom, SharedGate, floors_from, has_leader, holds_copy, limits_in_shares, share_rooms};
 use broky_host::shard_view::MappedShard;
 use broky_proto::id::Member;
+use broky_proto::time::Timestamp;
 use broky_records::ShardView as _;
+use broky_shard::Urgency;
 
 use super::host::SimShard;
 use crate::sim::node::NodeTimer;
@@ -18,6 +21,8 @@ use crate::sim::world::{Event, World};
 
 /// The interval between two rounds of a node.
 const PERIOD: Duration = Duration::from_millis(50);
+/// The interval between two questions for floors, while no shard needs them sooner.
+const FLOORS_PERIOD: Duration = Duration::from_secs(2);
 
 /// The state of a process's rounds.
 #[derive(Default)]
@@ -27,6 +32,10 @@ pub(in crate::sim) struct Rounds {
     sent: BTreeMap<Member, Sent>,
     /// Whether a [`NodeTimer::Round`] is scheduled.
     is_due: bool,
+    /// When the node asks for floors next.
+    floors_at: Timestamp,
+    /// Whether the process still asks for the gates of stored groups.
+    awaits_gates: bool,
 }
 
 impl World {
@@ -40,8 +49,16 @@ impl World {
     pub(in crate::sim) fn send_rounds(&mut self, node: usize) {
         let now = self.clock(WorkerId { node, shard: 0 });
         self.rounds(node).is_due = false;
-        self.rounds(node).leases.handle_timeout(now);
+        let process = self.nodes[node].process.as_mut().unwrap();
+        process.rounds_of_groups.leases.handle_timeout(now, |group| has_leader(&process.map, group));
         self.publish_gates(node);
+        if self.rounds(node).awaits_gates {
+            self.ask_for_stored_gates(node);
+        }
+        if self.rounds(node).floors_at <= now {
+            let pause = if self.ask_for_floors(node) == Urgency::Low { FLOORS_PERIOD } else { Duration::ZERO };
+            self.rounds(node).floors_at = now.plus(pause);
+        }
         let members = self.nodes.iter().enumerate().filter(|(_, it)| it.is_at_work());
         let members: Vec<_> = members.filter_map(|(at, it)| Some((at, it.member()?))).collect();
         for (to, member) in &members {
@@ -54,9 +71,76 @@ impl World {
             let holds_copy = |vbucket, node| holds_copy(&process.map, vbucket, node);
             process.rounds_of_groups.demands.handle_answer(member.node, &answer, holds_copy);
         }
-        if !self.rounds(node).demands.is_empty() {
+        if !self.rounds(node).demands.is_empty() || self.rounds(node).leases.next_timeout().is_some() {
             self.request_round(node);
         }
+    }
+
+    /// Keeps a new process from evicting until it has the gates of the stored groups.
+    pub(in crate::sim) fn await_gates(&mut self, node: usize) {
+        if self.options.has_records() {
+            self.nodes[node].process.as_mut().unwrap().workers.iter_mut().for_each(|worker| worker.shard.await_gates());
+            self.rounds(node).awaits_gates = true;
+            self.request_round(node);
+        }
+    }
+
+    fn ask_for_stored_gates(&mut self, node: usize) {
+        let now = self.clock(WorkerId { node, shard: 0 });
+        for at in (0..self.nodes.len()).flat_map(|asked| self.running_shards(asked)).collect::<Vec<_>>() {
+            let stored = stored_gates(&MappedShard(&self.worker(at).shard, &self.worker(at).map));
+            self.rounds(node).leases.handle_stored(now, stored);
+        }
+        self.publish_gates(node);
+        let vbuckets = self.vbuckets;
+        let shards = self.running_shards(node);
+        if shards.len() < usize::from(self.shards()) || !self.rounds(node).leases.has_heard_all(now, vbuckets) {
+            return self.request_round(node);
+        }
+        self.rounds(node).awaits_gates = false;
+        shards.into_iter().for_each(|at| self.act(at, |shard, out, _| shard.handle_all_gates(out)));
+    }
+
+    /// Makes the next round of a node ask for floors.
+    pub(in crate::sim) fn hasten_floors(&mut self, node: usize) {
+        self.rounds(node).floors_at = Timestamp::default();
+    }
+
+    /// Asks for the floors that the shards of a node need, and passes the answers to them.
+    fn ask_for_floors(&mut self, node: usize) -> Urgency {
+        let process = self.nodes[node].process.as_mut().unwrap();
+        let pinned: Vec<_> = process.workers.iter_mut().map(|worker| worker.shard.ask_floors()).collect();
+        let urgency = pinned.iter().map(|(_, urgency)| *urgency).max().unwrap_or_default();
+        let map = process.map.clone();
+        for (from, ends) in floors_from(&map, Some(process.member.node), pinned.into_iter().map(|(ends, _)| ends)) {
+            let floors = match from {
+                FloorsFrom::Node(asked) => match map.alive(asked).and_then(|member| self.node_of(member)) {
+                    Some(asked) => self.answer_floors(asked, &ends, urgency),
+                    None => continue,
+                },
+                FloorsFrom::Nobody => ends,
+            };
+            for at in self.running_shards(node) {
+                self.act(at, |shard, out, _| shard.handle_floors(&floors, out));
+            }
+        }
+        urgency
+    }
+
+    fn answer_floors(&mut self, node: usize, ends: &GroupOffsets, urgency: Urgency) -> GroupOffsets {
+        let is_urgent = urgency == Urgency::Highest;
+        let shards = self.running_shards(node).into_iter();
+        shards
+            .flat_map(|at| self.tell(at, |coordinator, host, out| coordinator.floors(host, ends, is_urgent, out)))
+            .collect()
+    }
+
+    fn running_shards(&self, node: usize) -> Vec<WorkerId> {
+        let is_at_work = self.nodes[node].is_at_work() && self.nodes[node].process.is_some();
+        (0..self.shards())
+            .map(|shard| WorkerId { node, shard })
+            .filter(|at| is_at_work && !self.is_held_up(*at))
+            .collect()
     }
 
     fn answer_round(&mut self, node: usize, round: Round) -> Answer {

@@ -20,6 +20,7 @@ mod fairness;
 mod gaps;
 mod idle;
 mod one_holder;
+mod pinned;
 mod position;
 mod records;
 mod records_kept;
@@ -91,6 +92,7 @@ pub(in crate::sim) struct Facts {
     joined_at: BTreeMap<MemberId, Timestamp>,
     /// The committed records show that the group has started, or has had a member, at this time or later.
     used_at: Option<Timestamp>,
+    promise: pinned::Promise,
 }
 
 impl Facts {
@@ -170,8 +172,10 @@ impl Groups {
     /// Notes that `vbucket` lost all messages below the offset `below`. A group that stored its progress in this
     /// vbucket has lost that progress, so the checker forgets the progress too.
     pub(super) fn lose(&mut self, vbucket: VBucketId, below: u64) {
+        self.0.iter_mut().for_each(|facts| facts.promise.excuse(vbucket, below));
         for facts in self.0.iter_mut().filter(|facts| facts.vbucket == vbucket) {
             (facts.stored, facts.records_end) = (Stored::default(), below);
+            facts.promise.end();
             facts.skipped.clear();
             facts.may_replay = true;
         }

@@ -16,7 +16,7 @@ use broky_proto::id::VBucketId;
 use bytes::Bytes;
 
 use super::stored::Saved;
-use super::{Broken, Facts, Offsets};
+use super::{Broken, Facts, Offsets, pinned};
 
 /// Checks a committed record of a consumer group, and adds it to `facts`. `name` is the end of the record's key, for
 /// example `roster`.
@@ -29,6 +29,7 @@ pub(super) fn see(facts: &mut Facts, offsets: &Offsets, name: &str, payload: &By
         facts.skipped.clear();
         facts.may_replay = true;
     }
+    pinned::see_roster(facts, offsets);
     if facts.stored.roster.is_none() {
         return Ok(());
     }
@@ -56,6 +57,7 @@ fn check_progress(
         if !facts.dropped.contains(&(vbucket, offset)) && !facts.is_lost(vbucket, offset) {
             return Err(("no record skips", format!("offset {offset} of vbucket {vbucket} in {progress:?}")));
         }
+        pinned::check_skipped(facts, vbucket, offset)?;
         facts.skipped.insert((vbucket, offset));
     }
     Ok(())

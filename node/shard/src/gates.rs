@@ -4,7 +4,7 @@
 //! reject matching messages when it is used up. The last message may overdraw the allowance, so that a large message
 //! does not wait for ever behind small ones. Shards do not wait for one another, so each may admit such a message.
 //!
-//! A gate also rejects messages while its group has [too many to read](super::unread).
+//! A gate also rejects messages while its group has too many [pinned](crate::pins) ones.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,8 +13,6 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use broky_delivery::{InterestKey, Selector};
 use broky_proto::wire::Entry;
 
-use super::unread::{Unread, UnreadPool};
-use crate::budget::Budget;
 use crate::outcome::reason::Reason;
 
 /// The allowance of one group at one node. The shards of the node share it.
@@ -23,13 +21,15 @@ pub struct Gate {
     group: String,
     interest: InterestKey,
     message_bytes_max: usize,
-    pub(super) full: Reason,
-    pub(super) too_large: Reason,
+    /// While the group reads its history: when that ended, in Unix nanoseconds. Older messages get no pin.
+    pub(crate) history_until: Option<i64>,
+    pub(crate) full: Reason,
+    pub(crate) too_large: Reason,
+    pub(crate) unread: Reason,
     /// Negative after an overdraft.
     allowance_bytes: AtomicI64,
     /// The bytes that shards have charged since the latest grant.
     charged_bytes: AtomicU64,
-    unread: Unread,
 }
 
 impl Gate {
@@ -44,6 +44,10 @@ impl Gate {
             "the message needs more than the {message_bytes_max} bytes that the backlog of group {group} may hold; \
              push smaller messages, or raise its backlog_max"
         );
+        let unread = format!(
+            "the node keeps too many messages until group {group} has read them; retry, and if that lasts, start members \
+             of that group or delete it"
+        );
         let (full, too_large) = (full.into(), too_large.into());
         let (allowance_bytes, charged_bytes) = (AtomicI64::new(0), AtomicU64::new(0));
         Self {
@@ -54,14 +58,15 @@ impl Gate {
             too_large,
             allowance_bytes,
             charged_bytes,
-            unread: Unread::default(),
+            history_until: None,
+            unread: unread.into(),
         }
     }
 
-    /// Lets the gate share the limit for unread messages with the other gates of its node.
+    /// Pins no message that was stored before this time, in Unix nanoseconds. A group may never have room for its history.
     #[must_use]
-    pub fn with_pool(self, pool: UnreadPool) -> Self {
-        Self { unread: Unread::new(pool), ..self }
+    pub fn with_history_until(self, history_until: Option<i64>) -> Self {
+        Self { history_until, ..self }
     }
 
     /// Replaces the general advice for a rejected producer, unless `cure` is empty.
@@ -78,11 +83,6 @@ impl Gate {
         // In this order, a concurrent charge is in the result, or reduces the new allowance, or both.
         self.allowance_bytes.store(i64::try_from(bytes).unwrap_or(i64::MAX), Relaxed);
         self.charged_bytes.swap(0, Relaxed)
-    }
-
-    /// Sets the bytes that all nodes have admitted, and that the group has not read.
-    pub fn report_unread(&self, bytes: usize) {
-        self.unread.report(bytes);
     }
 
     /// The name of the group.
@@ -103,12 +103,16 @@ impl Gate {
         self.message_bytes_max
     }
 
-    pub(super) fn is_open(&self, memory: &Budget) -> bool {
-        self.allowance_bytes.load(Relaxed) > 0 && self.unread.has_room(memory)
+    /// Whether both gates pin the same messages.
+    pub(crate) fn wants_the_same(&self, other: &Self) -> bool {
+        self.interest == other.interest && self.history_until == other.history_until
     }
 
-    pub(super) fn charge(&self, bytes: usize) {
-        self.unread.charge(bytes);
+    pub(crate) fn is_open(&self) -> bool {
+        self.allowance_bytes.load(Relaxed) > 0
+    }
+
+    pub(crate) fn charge(&self, bytes: usize) {
         self.charged_bytes.fetch_add(bytes as u64, Relaxed);
         self.allowance_bytes.fetch_sub(i64::try_from(bytes).unwrap_or(i64::MAX), Relaxed);
     }
@@ -128,7 +132,7 @@ impl Gates {
 
     /// Whether a gate wants one of these messages of a request.
     #[inline]
-    pub(super) fn want_any(&mut self, request: &[u8], entries: &[Entry]) -> bool {
+    pub(crate) fn want_any(&mut self, request: &[u8], entries: &[Entry]) -> bool {
         !self.gates.is_empty() && self.search(request, entries)
     }
 
@@ -137,9 +141,14 @@ impl Gates {
         entries.iter().any(|entry| !self.selector.find(request, entry).is_empty())
     }
 
+    /// The numbers of the gates that want a message.
+    pub(crate) fn numbers_of(&mut self, request: &[u8], entry: &Entry) -> impl Iterator<Item = usize> {
+        self.selector.find(request, entry).iter().copied()
+    }
+
     /// The gates that want a message.
     #[expect(clippy::indexing_slicing, reason = "the selector numbers these gates")]
-    pub(super) fn of(&mut self, request: &[u8], entry: &Entry) -> impl Iterator<Item = &Gate> + Clone {
+    pub(crate) fn of(&mut self, request: &[u8], entry: &Entry) -> impl Iterator<Item = &Gate> + Clone {
         self.selector.find(request, entry).iter().map(|at| &*self.gates[*at])
     }
 }
