@@ -6,7 +6,7 @@
     attempts  Among 1,000 jobs, one crashes its worker: one dead letter. Ten redeploys and a rolling restart: none.
     total     All nodes restart at once. The group returns from the data directories, reports the loss, and skips no later job.
     fair      Beside 100,000 jobs of one tenant, another tenant gets the next free handler. A limit holds through a failover.
-    floods    Three producers flood three queues on one full node. No job is lost. It runs only when named.
+    floods    24 producers flood 24 queues on one full node. No job is lost. It runs only when named.
     tenants   Prints CPU time and memory of a fair queue with 10,000 to 1,000,000 partitions. It runs only when named.
     scale     Prints times and memory for backlogs of 100,000 and 1,000,000 jobs. It runs only when named.
 
@@ -173,7 +173,7 @@ def check_reject(cluster: Queues) -> str:
 
 
 def check_floods(cluster: Queues) -> str:
-    names, jobs = [f"queue-{number}" for number in range(3)], 50_000
+    names, jobs = [f"queue-{number}" for number in range(24)], 10_000
     cluster.push(b"".join(b"quiet.%d\t%1000d\n" % (number % 1000, number) for number in range(1100 * MEMORY_MIB)), "--keyed")
     for name in names:
         cluster.create_group(name, name, when_full="reject")
@@ -183,6 +183,7 @@ def check_floods(cluster: Queues) -> str:
     for name in names:
         cluster.wait_for(f"{name} is empty", partial(has_settled, cluster, name, jobs))
         assert cluster.group(name)["acked_messages"] == jobs, f"{name} has lost {jobs - cluster.group(name)['acked_messages']} jobs"
+        assert not cluster.group(name)["lost_messages"], f"{name} reports a loss, although it has run each job"
     return f"each of {len(names)} queues has run its {jobs} jobs"
 
 

@@ -36,6 +36,7 @@ BUGS_OF_GROUPS = (
     "eager-cursors",
     "keep-waiting",
 )
+BUGS_OF_PINS = ("evict-pinned", "evict-without-gates", "unpin-when-read")
 BUGS_OF_CROWDS = ("early-checkpoint", "joint-skips-first")
 BUGS_OF_SHOP = ("due-by-wall-clock", "forget-leases", "forget-dead", "ignore-uncommitted", "read-own-copy", "read-unconfirmed")
 BUGS_OF_DESK = ("erode-backlog", "seek-drops-parked", "drop-by-age", "unfenced-delivery")
@@ -53,6 +54,7 @@ BUGS_FOR_RULES = (
     "evict-oldest-first",
     "keep-expired",
     *BUGS_OF_GROUPS,
+    *BUGS_OF_PINS,
     *BUGS_OF_SHOP,
     *BUGS_OF_DESK,
     *BUGS_OF_CREW,
@@ -105,7 +107,12 @@ FLOOD = (
 NO_ACCIDENTS = "voters=0 power_every_ms=0 desk_every_ms=0"
 DESK = f"{LIGHT} push_every_ms=500 link_bytes_per_ms=0 shop_every_ms=0 desk_every_ms=50 total_every_ms=0"
 CREW = f"{LIGHT} push_every_ms=500 shop_every_ms=0 crew_every_ms=50 total_every_ms=0 seconds=20"
+PINS = (
+    f"{FLOOD} flood_per_mille=800 ttl_ms=0 push_every_ms=30 groups=2 idle_groups=0 reject_per_mille=1000 backlog_messages=0 "
+    "change_every_ms=0 pause_every_ms=2000"
+)
 OPTIONS = {
+    **dict.fromkeys(BUGS_OF_PINS, PINS),
     **dict.fromkeys(BUGS_OF_CROWDS, f"{LIGHT} shop_every_ms=0 nodes=4 replicas=2 crowd=20 resubscribe_per_mille=100"),
     **dict.fromkeys(BUGS_OF_CREW, CREW),
     **dict.fromkeys(BUGS_OF_FAIR, f"{CREW} crew_fair=1 kill_every_ms=3000"),
