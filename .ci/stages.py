@@ -387,6 +387,8 @@ TABLE = [
           scripts/bench/plot target/ci/compare.json --out target/ci/compare.svg""",
           needs=("build-release", "build-fast-wheel", "build-old", "build-harness"),
           tools=("linux", "root", "nats", "valkey", "bench", "bench-peers", "valgrind", "languages", "grpc-go", "nats-go")),
+    Stage("retries", LONG, STRAINS, "retry keys at the full rate of stock gRPC for five minutes, and a million producers",
+          f"scripts/check retries --binary {BROKY}", needs=("build-release",), tools=("linux", "clients", "languages", "grpc-go", "nats-go")),
     Stage("crowd", LONG, MEASURES, "10,000 idle groups: their memory, their failover, and their cost for other pushes",
           f"scripts/check crowd --binary {BROKY}", needs=("build-release",), tools=("linux",)),
     Stage("subscribers-long", LONG, MEASURES, "90,000 subscribers on nine nodes; a flood, a join, a stop and a full node; their benchmark", f"""

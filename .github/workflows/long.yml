@@ -38,7 +38,7 @@ jobs:
           - name: workers
             stages: month upgrade-workers upgrade-0.5.0 upgrade-0.6.0 released-programs python-long
           - name: nodes
-            stages: from-git upgrade-0.2.0 upgrade-0.3.0 upgrade-0.4.0 accept-long crowd bench-scripts
+            stages: from-git upgrade-0.2.0 upgrade-0.3.0 upgrade-0.4.0 accept-long crowd retries bench-scripts
     steps:
       - uses: actions/checkout@v7
         with:

@@ -22,6 +22,7 @@ CHECKS = {
     "jobs": "cluster/jobs.py",
     "memory": "cluster/memory.py",
     "queues": "cluster/queues.py",
+    "retries": "cluster/retries.py",
     "shortages": "cluster/shortages.py",
     "starved": "cluster/starved.py",
     "stops": "cluster/stops.py",
