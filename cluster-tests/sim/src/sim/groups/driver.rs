@@ -156,13 +156,7 @@ impl World {
             cluster_ns: self.cluster_clock(at),
             calendar_ns: self.calendar_clock(at),
         };
-        // The first processes store pages, as in a cluster with an older node, unless the seed is even.
-        let knows_tables = self.nodes[at.node].life > 1
-            || self.options.seed.is_multiple_of(2)
-            || self.options.shop_every_ms + self.options.mqtt_clients > 0
-            || self.options.has_crew()
-            || self.options.has_teams()
-            || self.options.has_desk();
+        let knows_tables = self.nodes[at.node].life > 1 || !self.has_older_nodes();
         let traffic_bytes = self.checks.coverage.acked * (self.options.payload_bytes + MESSAGE_OVERHEAD_BYTES);
         let process = self.nodes[at.node].process.as_mut().unwrap();
         let worker = &mut process.workers[usize::from(at.shard)];
