@@ -209,10 +209,21 @@ fn everything_that_can_happen_does_and_breaks_no_rule() {
     assert!(all.forwarded > pushed / 5, "{all}");
     assert!(all.expired > 0 && all.groups.expired > 0, "{all}");
     let GroupCoverage { processed, redelivered, dead_letters, restored, dropped, rejected, changes, .. } = all.groups;
-    let GroupCoverage { returned, pauses, idle_ends, .. } = all.groups;
-    let counts =
-        [processed, redelivered, dead_letters, restored, dropped, rejected, changes, returned, pauses, idle_ends];
+    let GroupCoverage { returned, pauses, .. } = all.groups;
+    let counts = [processed, redelivered, dead_letters, restored, dropped, rejected, changes, returned, pauses];
     assert!(counts.into_iter().all(|count| count > 0), "{all}");
+}
+
+#[test]
+fn only_temporary_groups_end_and_none_early() {
+    let ends = on_all_cores(0..20, |seed| {
+        let light =
+            Options { readers: 1, producers: 1, payload_bytes: 10, mqtt_clients: 0, ..without_voters(2 * seed) };
+        let report = sim::run(&Options { groups: 2, idle_groups: 3, group_idle_ms: 2_000, ..light }, How::default());
+        assert_eq!(report.failure, None, "{}", report.options);
+        report.coverage.groups.idle_ends
+    });
+    assert!(ends.iter().sum::<u64>() > 0, "no group has ended");
 }
 
 #[test]
