@@ -164,7 +164,8 @@ impl Cause {
             Self::QueueLost => "if these queues held jobs that you have not restored, send them again",
             Self::SlowReaders => "speed up the readers in `broky subscribers` and `broky groups`, or raise --memory",
             Self::MqttQueue => "speed up or delete the sessions in `broky mqtt`, or raise --mqtt-queue-max",
-            Self::MqttMemory | Self::MqttSessions => "delete unused MQTT sessions and filters, or raise --memory",
+            Self::MqttMemory => "speed up or delete the sessions in `broky mqtt`, or raise --memory",
+            Self::MqttSessions => "delete unused MQTT sessions and filters, or raise --memory",
             Self::MqttPacket => "publish smaller messages, or raise the maximum packet size of the devices",
         }
     }
