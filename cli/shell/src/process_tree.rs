@@ -100,29 +100,47 @@ impl ProcessTree {
     }
 }
 
-/// The first processes of the commands that run. The thread of one command can reap that of a later one.
-static AWAITED: Mutex<Vec<(Pid, oneshot::Sender<io::Result<ExitStatus>>)>> = Mutex::new(Vec::new());
-
-/// Starts a command, and a thread that reaps all children, because adopted orphans would remain as zombies.
-pub fn spawn(command: &mut Command) -> io::Result<(Pid, oneshot::Receiver<io::Result<ExitStatus>>)> {
-    let mut awaited = AWAITED.lock().unwrap_or_else(PoisonError::into_inner);
-    let first = Pid::from_child(&command.spawn()?);
-    let (tell, ended) = oneshot::channel();
-    awaited.push((first, tell));
-    let reap = move || loop {
-        match retry_on_intr(|| wait(WaitOptions::empty())) {
-            Ok(Some((child, status))) => report_end(child, Ok(ExitStatus::from_raw(status.as_raw()))),
-            Ok(None) => {}
-            Err(error) => return report_end(first, Err(error.into())),
-        }
-    };
-    std::thread::Builder::new().name("broky-reap".to_owned()).spawn(reap).map(|_| (first, ended))
+/// The thread that reaps all children, because adopted orphans would remain as zombies. It ends with the last child.
+struct Reaper {
+    is_running: bool,
+    /// The first processes of the commands that run.
+    awaited: Vec<(Pid, oneshot::Sender<io::Result<ExitStatus>>)>,
 }
 
-fn report_end(child: Pid, status: io::Result<ExitStatus>) {
-    let mut awaited = AWAITED.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some((_, tell)) = awaited.extract_if(.., |(first, _)| *first == child).next() {
-        // The send fails when the exit status is no longer needed.
-        let _ = tell.send(status);
+static REAPER: Mutex<Reaper> = Mutex::new(Reaper { is_running: false, awaited: Vec::new() });
+
+/// Starts a command, and the thread that reaps all children unless it runs already.
+pub fn spawn(command: &mut Command) -> io::Result<(Pid, oneshot::Receiver<io::Result<ExitStatus>>)> {
+    let mut reaper = REAPER.lock().unwrap_or_else(PoisonError::into_inner);
+    let first = Pid::from_child(&command.spawn()?);
+    let (tell, ended) = oneshot::channel();
+    reaper.awaited.push((first, tell));
+    if !reaper.is_running {
+        std::thread::Builder::new().name("broky-reap".to_owned()).spawn(reap)?;
+        reaper.is_running = true;
+    }
+    Ok((first, ended))
+}
+
+fn reap() {
+    loop {
+        let waited = retry_on_intr(|| wait(WaitOptions::empty()));
+        let mut reaper = REAPER.lock().unwrap_or_else(PoisonError::into_inner);
+        // A command may have started between a failure and the lock. A send fails when the exit status is no longer needed.
+        match waited.or_else(|_| wait(WaitOptions::NOHANG)) {
+            Ok(Some((child, status))) => {
+                for (_, tell) in reaper.awaited.extract_if(.., |(first, _)| *first == child) {
+                    let _ = tell.send(Ok(ExitStatus::from_raw(status.as_raw())));
+                }
+            }
+            Ok(None) => {}
+            Err(error) => {
+                for (_, tell) in reaper.awaited.drain(..) {
+                    let _ = tell.send(Err(error.into()));
+                }
+                reaper.is_running = false;
+                return;
+            }
+        }
     }
 }

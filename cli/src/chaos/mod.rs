@@ -109,14 +109,14 @@ async fn supervise(args: &ChaosArgs, plan: &Plan) -> anyhow::Result<Report> {
         ending = signals.next() => End::Signal(ending),
         Some(status) = ended.recv() => End::Command(status?),
         () = tokio::time::sleep(args.timeout) => End::Timeout,
-        Err(error) = injector.run() => End::Failure(error),
+        Err(error) = injector.run() => error.downcast().map_or_else(End::Failure, End::NoRestart),
         never = connections.keep_sampling() => match never {},
     };
     let faults = injector.finish();
     program.stop().await;
     timeline.say("the command has ended");
     let cluster = match end {
-        End::Signal(_) | End::Failure(_) => None,
+        End::Signal(_) | End::NoRestart(_) | End::Failure(_) => None,
         End::Command(_) | End::Timeout => tokio::select! {
             verdict = load.finish() => Some(verdict),
             ending = signals.next() => {

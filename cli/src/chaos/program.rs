@@ -6,7 +6,7 @@ use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use broky_shell::exit::fail;
+use broky_shell::exit::{FAILED, Failure, fail};
 use broky_shell::process_tree::{ProcessTree, spawn};
 use rustix::process::Signal;
 use tokio::sync::{mpsc, oneshot};
@@ -27,6 +27,18 @@ const CREDENTIALS: [&str; 6] =
 
 /// The exit status of the command's first process.
 type Status = io::Result<ExitStatus>;
+
+/// The command did not start again after a crash, for example because its file is gone. That ends the run.
+#[derive(Debug, thiserror::Error)]
+#[error("{0:#}")]
+pub(super) struct RestartError(anyhow::Error);
+
+impl RestartError {
+    /// The exit code that the same failure of the first start has.
+    pub(super) fn code(&self) -> u8 {
+        self.0.downcast_ref::<Failure>().map_or(FAILED, |failure| failure.code)
+    }
+}
 
 pub(super) struct Program {
     pub processes: ProcessTree,
@@ -57,7 +69,7 @@ impl Program {
     }
 
     /// Kills all processes of the command, and starts it again. That end has no exit status.
-    pub(super) async fn crash(&mut self, nodes: &Nodes) -> anyhow::Result<()> {
+    pub(super) async fn crash(&mut self, nodes: &Nodes) -> Result<(), RestartError> {
         self.watcher.abort();
         self.processes.forget_orphans();
         send(&mut self.processes, Signal::KILL);
@@ -65,7 +77,7 @@ impl Program {
             tokio::time::sleep(CHECK_EVERY).await;
             send(&mut self.processes, Signal::KILL);
         }
-        let next = self.launch.clone().start(nodes)?;
+        let next = self.launch.clone().start(nodes).map_err(RestartError)?;
         let _ = writeln!(self.guard);
         *self = next;
         Ok(())

@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use super::connections::Summary;
 use super::plan::{Kind, Plan};
+use super::program::RestartError;
 use crate::guard::exit_code;
 use crate::verify::timeline::{Events, millis, show_time};
 use crate::verify::{Outcome, PROMISED_WAIT, Verdict};
@@ -22,6 +23,7 @@ pub(super) enum End {
     Command(ExitStatus),
     Timeout,
     Signal(Ending),
+    NoRestart(RestartError),
     Failure(anyhow::Error),
 }
 
@@ -101,6 +103,7 @@ impl Report {
             End::Command(_) => (0, format!("the command passed {when}")),
             End::Timeout => (NOT_IN_TIME, format!("the command did not end within --timeout, and was stopped {when}")),
             End::Signal(ending) => (code_after(*ending), format!("interrupted {when}")),
+            End::NoRestart(error) => (error.code(), format!("the command could not start again {when}: {error}")),
             End::Failure(error) => (UNAVAILABLE, format!("the cluster failed {when}: {error:#}")),
         };
         Self {

@@ -86,6 +86,23 @@ fn crash_repeats_the_job_of_the_command() {
 }
 
 #[test]
+fn crashes_leave_no_thread_and_a_failed_restart_is_no_fault_of_the_cluster() {
+    let _turn = take_turn();
+    let program = folder("restart").join("program");
+    let script = r#"printf '#!/bin/sh\n"%s" sub orders\n' "$1" > "$2" && chmod +x "$2""#;
+    assert!(Command::new("sh").args(["-c", script, "sh", broky()]).arg(&program).status().unwrap().success());
+    let chaos = Process::start(command(&["chaos", "--faults", "crash", "--hold", "100ms", "--"]).arg(&program));
+    chaos.until_said("fault 2 is healed");
+    let threads = fs::read_dir(format!("/proc/{}/task", chaos.id())).unwrap();
+    let names = threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("comm")).ok());
+    assert_eq!(names.filter(|name| name.trim() == "broky-reap").count(), 1);
+
+    fs::remove_file(&program).unwrap();
+    let ended = chaos.wait().with_code(127).saying("the command could not start again");
+    assert!(!ended.stderr.contains("the cluster failed"), "{}", ended.stderr);
+}
+
+#[test]
 fn command_that_never_connects_has_tested_nothing() {
     let _turn = take_turn();
     let chaos = Process::start(&mut chaos("--faults restart", "read -r _"));
