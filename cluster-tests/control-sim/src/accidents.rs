@@ -408,7 +408,7 @@ pub(crate) fn return_to_copy(world: &mut World, at: usize, lost: &[usize]) -> Ou
     world.until(Duration::from_secs(15), World::is_whole).map(drop)
 }
 
-fn copy_folder(from: &Path, to: &Path) {
+pub(crate) fn copy_folder(from: &Path, to: &Path) {
     let _ = std::fs::remove_dir_all(to);
     std::fs::create_dir_all(to).unwrap();
     for file in std::fs::read_dir(from).unwrap().map(Result::unwrap) {

@@ -7,13 +7,13 @@ use broky_ring::member::Copies;
 
 use crate::Report;
 use crate::accidents::{
-    change_sides, give_false_word, grow_unseen, install_staging, keep_stalling, lose, lose_machine,
+    change_sides, copy_folder, give_false_word, grow_unseen, install_staging, keep_stalling, lose, lose_machine,
     replace_behind_a_cut, restart, restore_old_folder, return_to_copy, stop_all_and_return,
 };
 use crate::clients::{cut_for_long, dismissing};
 use crate::clocks::WallClocks;
 use crate::network::Cut;
-use crate::operator::{install_elsewhere, restore};
+use crate::operator::{install_elsewhere, restore, say_gone};
 use crate::rules::{Outcome, Rule, require};
 use crate::shape::Shape;
 use crate::world::{Deployment, World};
@@ -44,6 +44,11 @@ pub const ALL: &[Case] = &[
         name: "consent-stop",
         shape: || Shape { has_folders: true, ..Shape::plain(5) },
         script: survivor_stops_before_it_has_joined,
+    },
+    Case {
+        name: "consent-twice",
+        shape: || Shape { has_folders: true, ..Shape::plain(5) },
+        script: survivor_consents_again_after_it_has_followed,
     },
     Case { name: "stale-founder", shape: three, script: |world| grow_unseen(world, 0, &[1, 2]) },
     Case {
@@ -251,6 +256,43 @@ fn survivor_stops_before_it_has_joined(world: &mut World) -> Outcome {
         await_whole(world)?;
     }
     Ok(())
+}
+
+/// A misled founder asks a survivor that has followed a generation, but has no log of it. That second founding fails.
+fn survivor_consents_again_after_it_has_followed(world: &mut World) -> Outcome {
+    let consent = ["a survivor founds the next generation"];
+    let others = [2, 3, 4];
+    world.pass(seconds(3))?;
+    others.iter().for_each(|at| world.wipe(*at));
+    // The copies have the final logs of the first generation, so the same node founds both times.
+    world.pass(seconds(5))?;
+    let folders = [0, 1].map(|at| world.seats[at].config.data_dir.clone().unwrap());
+    folders.iter().for_each(|folder| copy_folder(folder, &folder.with_extension("copy")));
+    restart(world, &others)?;
+    let survivor = world.until_logged(seconds(20), &consent)?.unwrap();
+    let founder = 1 - survivor;
+    let former = world.process(survivor).unwrap().map().ancestry().id();
+    while world.process(survivor).unwrap().map().ancestry().id() == former {
+        world.until_logged(seconds(5), &["the cluster continues in another generation"])?.unwrap();
+    }
+    world.stop_and_save(survivor);
+    world.pass(seconds(10))?;
+
+    world.wipe(founder);
+    copy_folder(&folders[founder].with_extension("copy"), &folders[founder]);
+    world.cut(&[0, 1], &others, Cut::Drop);
+    restart(world, &[0, 1])?;
+    world.pass(seconds(10))?;
+    others.iter().for_each(|at| say_gone(world, founder, &world.seats[*at].config.name.clone()));
+    let asked = world.until_logged(seconds(20), &consent)?;
+    require(asked == Some(survivor), Rule::Returns, || "no founder asks the survivor again".to_owned())?;
+    world.wipe(founder);
+    world.pass(Duration::from_millis(100))?;
+
+    world.stop_and_save(survivor);
+    world.heal();
+    restart(world, &[0, 1])?;
+    await_whole(world)
 }
 
 /// The first node has no `--join`, as after growing from one node. It restarts, misses the calls of its cluster, and founds
@@ -477,6 +519,7 @@ mod tests {
         restarted_majority_waits_for_a_silent_survivor: "silent-survivor",
         two_founders_with_one_ancestor_use_different_numbers: "two-founders",
         consent_outlasts_a_planned_stop: "consent-stop",
+        second_consent_keeps_the_followed_generation: "consent-twice",
         node_that_a_founder_does_not_know_keeps_its_copies: "stale-founder",
         directory_that_goes_back_harms_no_leader: "old-folder",
         second_cluster_of_a_first_node_is_a_split: "first-node",

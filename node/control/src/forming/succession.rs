@@ -48,7 +48,7 @@ struct Facts {
     /// The foundings to which this process has consented, each with its founder.
     consents: VecDeque<(Founding, Place)>,
     /// The later generation that the node's previous process has followed, without a control log of it.
-    followed: Option<Founding>,
+    followed: Option<Ancestry>,
     awaited: Vec<String>,
     gone: BTreeSet<String>,
 }
@@ -68,7 +68,7 @@ impl Facts {
             let _ = std::fs::remove_file(file);
             return Self::default();
         };
-        let followed = Some(stored.ancestry.newest()).filter(|founding| founding.id != generation);
+        let followed = Some(stored.ancestry).filter(|ancestry| ancestry.id() != generation);
         Self { generation, consents: stored.consents, followed, ..Self::default() }
     }
 }
@@ -86,7 +86,8 @@ impl Succession {
     /// The caller holds [`crate::raft::groups::Groups::changing`].
     pub(super) async fn store(&self) {
         let Some(file) = self.file.clone() else { return };
-        let ancestry = self.map.borrow().ancestry().clone();
+        let followed = self.facts().followed.clone();
+        let ancestry = followed.unwrap_or_else(|| self.map.borrow().ancestry().clone());
         let stored = Stored { ancestry, consents: self.facts().consents.clone() };
         let replace = move || {
             // An outdated consent must not stay.
@@ -109,7 +110,8 @@ impl Succession {
 
     pub(super) fn consents(&self) -> Vec<Founding> {
         let facts = self.facts();
-        facts.consents.iter().map(|(founding, _)| *founding).chain(facts.followed).collect()
+        let followed = facts.followed.as_ref().map(Ancestry::newest);
+        facts.consents.iter().map(|(founding, _)| *founding).chain(followed).collect()
     }
 
     /// The founders that have asked this process. Its map may lack them.
