@@ -54,6 +54,8 @@ pub struct Replica {
     synced: Epoch,
     /// See [`LogSummary::is_cut`].
     is_cut: bool,
+    /// Whether this follower has entered its lineage, but has not had a leader's whole log since.
+    lacks_tail: bool,
 }
 
 impl Replica {
@@ -67,6 +69,7 @@ impl Replica {
             role: Role::Idle,
             synced: Epoch::default(),
             is_cut: false,
+            lacks_tail: false,
         }
     }
 
@@ -157,7 +160,7 @@ impl Replica {
         }
         self.dedup.note_complete();
         self.log.continue_in(lineage);
-        self.synced = epoch;
+        self.note_synced(epoch);
         self.is_cut = false;
         let end = self.log.end();
         self.leader_mut().into_iter().for_each(|leader| leader.end_survey(end));
@@ -172,9 +175,22 @@ impl Replica {
         self.log.add_hole(to);
     }
 
-    /// Follower only: records that this replica has the whole log of the leader of `epoch`.
+    /// Records that this replica has the whole log of the leader of `epoch`.
     pub fn note_synced(&mut self, epoch: Epoch) {
         self.synced = epoch;
+        self.lacks_tail = false;
+    }
+
+    /// Whether this copy may lack the messages that [`Replica::open`] has moved behind the hole. Only [`Replica::note_synced`]
+    /// proves that it has them all.
+    #[must_use]
+    pub fn lacks_tail(&self) -> bool {
+        self.lacks_tail
+    }
+
+    /// Restores [`Replica::lacks_tail`] in a reopened log.
+    pub fn set_lacks_tail(&mut self, lacks_tail: bool) {
+        self.lacks_tail = lacks_tail;
     }
 
     /// Becomes a follower of the leader of `epoch`. It accepts no message before [`Replica::attach`].
@@ -260,7 +276,7 @@ impl Replica {
         }
         if let Attachment::Replace { start } = attachment {
             let role = Role::Follower(Following { is_attached: true, ..*following });
-            *self = Self { role, ..Self::new(lineage, start) };
+            *self = Self { role, lacks_tail: true, ..Self::new(lineage, start) };
             return Ok(());
         }
         let (next, high_watermark) = (attachment.next(), self.log.high_watermark());
@@ -273,6 +289,7 @@ impl Replica {
         }
         following.is_attached = true;
         self.is_cut = false;
+        self.lacks_tail |= lineage != self.log.lineage();
         self.log.continue_in(lineage);
         match attachment {
             Attachment::Keep { to } => {

@@ -128,6 +128,9 @@ pub(crate) struct SavedLog {
     /// See [`broky_replication::Dedup::known_end`].
     #[prost(uint64, tag = "13")]
     producers_end: u64,
+    /// See [`Replica::lacks_tail`].
+    #[prost(bool, tag = "14")]
+    lacks_tail: bool,
 }
 
 /// The records of each log and its values.
@@ -235,6 +238,7 @@ impl SavedLog {
             producers_end: replica.dedup().known_end().0,
             has_values: true,
             is_cut,
+            lacks_tail: replica.lacks_tail(),
             synced: Some(synced.0),
             holes: holes.iter().flat_map(|hole| [hole.start.0, hole.end.0]).collect(),
         }
@@ -258,6 +262,7 @@ impl SavedLog {
         let part = SyncedVBucket { producers, has_forgotten, retry_keys, ..SyncedVBucket::default() };
         replica.dedup_mut().merge(decode_part(&part).ok()?);
         replica.dedup_mut().set_known_end(Offset(self.producers_end));
+        replica.set_lacks_tail(self.lacks_tail);
         Some(replica)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The map cannot know what the surviving processes and the saved files hold. So it elects any living replica, and
 //! treats all of them as empty. But each replica keeps its copy, and is *closed* until that copy reaches into the new
-//! lineage. No reader sees a closed replica.
+//! lineage, and has the messages that follow the hole. No reader sees a closed replica.
 //!
 //! A closed leader asks all other replicas for their copies, and hands the lead to the best one
 //! (`leader/recovery.rs`). That replica *opens* the lineage:
@@ -148,7 +148,7 @@ impl Roles<'_> {
         let assignment = self.cluster.assignment(vbucket);
         let base = self.cluster.base_of(assignment.lineage);
         let log = replica.log();
-        let is_incomplete = log.end() < base || self.logs.lacks_values(vbucket);
+        let is_incomplete = log.end() < base || replica.lacks_tail() || self.logs.lacks_values(vbucket);
         let has_begun = assignment.is_first_lineage || log.high_watermark() > base;
         log.lineage() != assignment.lineage || is_incomplete && !has_begun
     }

@@ -181,7 +181,11 @@ impl Shard {
                 let copy = self.allocator().keep_copy(&block.messages, out);
                 Some(self.follower().store_block(id, leader, block, header, copy, out)?)
             }
-            FromLeader::Synced(synced) => Some(self.follower().handle_synced(leader, synced)?),
+            FromLeader::Synced(synced) => {
+                let seq = self.follower().handle_synced(leader, synced)?;
+                self.review_closed(out);
+                Some(seq)
+            }
             FromLeader::Committed(committed) => {
                 self.follower().handle_committed(id, leader, &committed)?;
                 None

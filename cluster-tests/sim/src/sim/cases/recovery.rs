@@ -5,6 +5,7 @@ use broky_ring::command::Command;
 use broky_ring::majority::SILENCE;
 
 use super::{PATIENCE, VBUCKET};
+use crate::sim::faults::Fault;
 use crate::sim::network::Place;
 use crate::sim::options::Options;
 use crate::sim::world::World;
@@ -141,4 +142,49 @@ fn older_copy_stays_until_a_second_node_has_the_best_one() {
         assert_eq!(log(&world, leader).end(), log(&world, best).end());
         world.until(PATIENCE, |world| world.unrest_of_nodes().is_none());
     }
+}
+
+#[test]
+fn follower_with_the_hole_does_not_lead_without_the_moved_tail() {
+    // With this `min_isr`, all replicas stay eligible during the handover.
+    let mut world = World::at_rest(&Options { replicas: 5, min_isr: 3, narrow_nodes: 5, ..World::small(5).options });
+    let leader = |world: &World| world.vbucket().leader.and_then(|leader| world.node_of(leader));
+    let [lost @ .., one, other] = [0, 1, 2, 3, 4].map(|step| (leader(&world).unwrap() + step) % 5);
+    let survivors = [one, other];
+    let is_closed =
+        |world: &World, at: usize| world.nodes[at].process.as_ref().unwrap().shard_of(VBUCKET).is_closed(VBUCKET);
+    world.push();
+    world.until(PATIENCE, |world| survivors.map(|at| world.ends(at)) == [(1, 1); 2]);
+    // The survivors miss the commit of the second message, which is acknowledged.
+    world.push();
+    world.until(PATIENCE, |world| world.checks.coverage.acked == 2);
+    assert_eq!(survivors.map(|at| world.ends(at)), [(2, 1); 2]);
+    survivors.into_iter().for_each(|at| world.network.cut(Place::Node(lost[0]), Place::Node(at)));
+    world.until(PATIENCE, |world| world.vbucket().isr.len() == 3);
+    lost.into_iter().for_each(|at| world.kill_node(at));
+    lost.into_iter().for_each(|at| world.start_node(at));
+    world.until(PATIENCE, |world| world.checks.coverage.lineages == 1);
+    world.until(PATIENCE, |world| survivors.iter().all(|at| is_closed(world, *at)));
+    survivors.into_iter().for_each(|at| world.mend(Fault::CutWay(Place::Node(lost[0]), Place::Node(at))));
+    world.until(PATIENCE, |world| world.checks.coverage.continued == 1);
+
+    let opener = leader(&world).unwrap();
+    let follower = one + other - opener;
+    let (end, base) = world.ends(opener);
+    assert_eq!(end, base + 1);
+    // On a slow link, the tail arrives later than the hole.
+    world.network.bytes_per_ms = 10;
+    world.until(PATIENCE, |world| world.ends(follower).0 == base);
+    world.network.cut(Place::Node(opener), Place::Node(follower));
+    let paused = [opener, lost[0], lost[1], lost[2]];
+    paused.into_iter().for_each(|at| world.pause_node(at));
+    paused.into_iter().for_each(|at| _ = world.metadata.fence(world.member(at)));
+    world.note_decisions();
+    assert_eq!(leader(&world), Some(follower), "{:?}", world.vbucket());
+    world.run_until(world.now().plus(5 * SILENCE));
+
+    world.mend(Fault::CutWay(Place::Node(opener), Place::Node(follower)));
+    paused.into_iter().for_each(|at| world.resume_node(at));
+    world.until(2 * PATIENCE, |world| world.unrest_of_nodes().is_none());
+    assert_eq!([0, 1, 2, 3, 4].map(|at| world.ends(at).0), [end; 5]);
 }
