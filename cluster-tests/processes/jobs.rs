@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use broky_client::{Client, GroupEvent, GroupMember, GroupMessage, GroupMode, Message};
+use broky_cluster_tests::http::call;
 use broky_cluster_tests::outcomes::{next, push};
 use rustix::process::Signal;
 use tokio::task::JoinSet;
@@ -184,7 +185,7 @@ async fn pause_of_a_node_uses_no_attempt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cut_off_coordinator_uses_no_attempt() {
+async fn cut_off_coordinator_uses_no_attempt_and_rejects_new_jobs() {
     let cluster = Cluster::start(&["a", "b", "c"]);
     cluster.until_replicated();
     let survivor = &cluster.nodes[coordinator(&cluster)];
@@ -199,6 +200,10 @@ async fn cut_off_coordinator_uses_no_attempt() {
     sleep(Duration::from_secs(5)).await;
     let groups = until("a report", || report(&survivor.admin, "/groups"));
     assert_eq!(groups["groups"][0]["outstanding_messages"], 1, "{groups}");
+    for line in ["POST /v1/groups/workers/enqueue", "POST /v1/groups/workers/cancel?name=a"] {
+        let answer = call(survivor.address.parse().unwrap(), line, "", "").await;
+        assert!(answer.status == 503 && answer.body.contains(r#""outcome":"rejected""#), "{answer:?}");
+    }
     others().for_each(|node| node.process.signal(Signal::CONT));
     job.ack();
     survivor.until_group("backlog_messages", 0);

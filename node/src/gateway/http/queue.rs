@@ -169,6 +169,9 @@ async fn numbered(
 
 /// Sends an enqueue or a cancellation, and answers with its only outcome.
 async fn order(session: &Session, request: JobsRequest) -> Result<Response<HttpBody>, Failure> {
+    if let Err(refusal) = session.check_reach(&request.group, false) {
+        return Ok(failed("rejected", &failure(refusal)));
+    }
     let result = match session.jobs(request).await {
         Ok(mut response) => response.outcomes.pop().unwrap_or_default(),
         // A coordinator may have committed the request before it has failed.

@@ -58,14 +58,19 @@ impl Session {
 
     /// Fails when the node is cut off, and the request would have to wait for the end of the cut.
     pub(super) fn check_coordinator(&self, request: &First) -> Result<(), Refusal> {
-        if !self.worker.clients.service.is_cut_off() {
-            return Ok(());
-        }
         let (group, is_count) = match request {
             First::Join(join) => (&join.group, false),
             First::Change(change) => (&change.group, false),
             First::Jobs(jobs) => (&jobs.group, jobs.action() == JobsAction::Count),
         };
+        self.check_reach(group, is_count)
+    }
+
+    /// Fails when the node is cut off from the coordinator of a group. A call that this refuses has had no effect.
+    pub(crate) fn check_reach(&self, group: &str, is_count: bool) -> Result<(), Refusal> {
+        if !self.worker.clients.service.is_cut_off() {
+            return Ok(());
+        }
         let ShardConfig { me, vbuckets, .. } = *self.worker.shard.read().config();
         let id = vbucket_of(&group_name(group)?, vbuckets);
         let is_answered_here = is_count && self.worker.peers.map().vbucket(id).is_some_and(|it| it.leader == Some(me));
