@@ -1,7 +1,7 @@
 //! Tests of many idle groups: the records that other keys cause, their memory, and their failover.
 
 use broky_client::{Client, Message};
-use broky_cluster_tests::outcomes::{assert_all_ok, next, push};
+use broky_cluster_tests::outcomes::{next, push};
 use serde_json::Value;
 
 use crate::admin::{metric, report, until_nodes};
@@ -91,15 +91,13 @@ async fn groups_that_wait_for_a_dead_node_do_not_hold_up_another_group() {
     client.create_group(healthy, ["pay"]).key_partitions([partition.clone()]).await.unwrap();
     cluster.kill(2);
     until_nodes(cluster.admin(0), &[("a", "alive"), ("b", "alive"), ("c", "fenced")]);
-    let updates = names[1..].iter().map(|name| client.update_group(name).patterns(["new"]).into_future());
-    assert_all_ok(&updates.collect::<tokio::task::JoinSet<_>>().join_all().await);
-    client.update_group(healthy).patterns(["pay", "refund"]).await.unwrap();
-    push(&client, [Message::new("pay", "job").key_partition(partition)]).await;
     let group_has = |condition: &dyn Fn(&Value) -> bool| {
         report(cluster.admin(0), "/groups")?["groups"].as_array()?.iter().any(condition).then_some(())
     };
-    until("the job is read", || group_has(&|group| group["backlog_messages"] == 1));
     until("the cause shows", || group_has(&|group| group["problems"].to_string().contains("not available")));
+    client.update_group(healthy).patterns(["pay", "refund"]).await.unwrap();
+    push(&client, [Message::new("pay", "job").key_partition(partition)]).await;
+    until("the job is read", || group_has(&|group| group["backlog_messages"] == 1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

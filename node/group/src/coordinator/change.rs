@@ -28,8 +28,6 @@ use crate::options::{Options, Start};
 
 /// A change fails when it takes longer.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// An update of the patterns waits this long for fresh cursors. A group that has stopped reading gets none.
-const CURSORS_WAIT: Duration = Duration::from_secs(2);
 
 /// The oldest messages of the cluster.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -45,9 +43,6 @@ pub struct Starts {
 pub(super) struct Changes(BTreeMap<CallId, (Timestamp, Awaited)>);
 
 enum Awaited {
-    /// An update waits until the old patterns have moved the positions to the present. The cursors of an idle group can be
-    /// hours old, and the new patterns would match the messages since then.
-    Cursors { change: Change, until: Timestamp },
     /// A seek waits for the first delivery of a subscription, which has its positions.
     Positions { source: Source, keeps_from: Option<i64> },
     /// A seek into the past waits for the starts of the leaders' logs. This node does not know where a relayed vbucket starts.
@@ -80,12 +75,6 @@ impl Changes {
             }
             Kind::Update => {
                 let options = updated(cx, running.group.options(), &change)?;
-                if options.patterns() != running.group.options().patterns() {
-                    running.source.reopen(cx);
-                    let until = cx.now().plus(CURSORS_WAIT);
-                    self.0.insert(call, (since.plus(TIMEOUT), Awaited::Cursors { change, until }));
-                    return Ok(());
-                }
                 update(cx, running, options)?;
             }
             Kind::Delete => unreachable!("the slot deletes a group"),
@@ -101,19 +90,6 @@ impl Changes {
         Ok(())
     }
 
-    /// Applies the updates that need no longer wait for cursors. Call this before the group's turn.
-    pub(super) fn apply_updates(&mut self, cx: &mut Context<'_>, running: &mut Running) {
-        let (now, has_cursors) = (cx.now(), running.source.has_caught_up());
-        for call in self.0.keys().copied().collect::<Vec<_>>() {
-            if let Some((_, Awaited::Cursors { change, until })) = self.0.get(&call)
-                && (has_cursors || *until <= now)
-            {
-                let done = updated(cx, running.group.options(), change).and_then(|new| update(cx, running, new));
-                self.advance(cx, call, done.map(|()| Awaited::commit_of(&running.group)));
-            }
-        }
-    }
-
     pub(super) fn handle_delivery(
         &mut self,
         cx: &mut Context<'_>,
@@ -123,7 +99,7 @@ impl Changes {
     ) {
         let found = self.0.iter_mut().find_map(|(call, (_, awaited))| match awaited {
             Awaited::Positions { source, keeps_from } if source.id() == Some(id) => Some((*call, *keeps_from, source)),
-            Awaited::Cursors { .. } | Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Commit { .. } => None,
+            Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Commit { .. } => None,
         });
         let Some((call, keeps_from, source)) = found else { return };
         source.close(cx);
@@ -171,17 +147,13 @@ impl Changes {
                     cx.save_definition();
                     cx.out.extend([Action::Respond(call, frame::encode(&response)), Action::End(call, None)]);
                 }
-                Awaited::Cursors { .. } | Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Commit { .. } => {
+                Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Commit { .. } => {
                     let late = format!("the change is not committed after {TIMEOUT:?}, and may still take effect");
                     fail(cx, call, awaited, cx.refusal(ErrorCode::TimedOut, late));
                 }
             }
         }
-        let due = |(deadline, awaited): &(Timestamp, Awaited)| match awaited {
-            Awaited::Cursors { until, .. } => *until.min(deadline),
-            Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Commit { .. } => *deadline,
-        };
-        self.0.values().map(due).min()
+        self.0.values().map(|(deadline, _)| *deadline).min()
     }
 
     pub(super) fn end(&mut self, cx: &mut Context<'_>, refusal: &Refusal) {

@@ -1,4 +1,7 @@
-//! Delays a call on jobs until the group has read every message that was acknowledged before the call.
+//! Delays a call until the group has read every message that was acknowledged before the call.
+//!
+//! A call on jobs could otherwise miss jobs. An update of the patterns waits too: the positions of an idle group can be hours old,
+//! and the new patterns would match the messages since then.
 //!
 //! The coordinator asks the leaders where the acknowledged messages end. Then it waits until the group's positions have
 //! reached these offsets. Messages of other keys move the positions only rarely, so the coordinator requests cursors meanwhile.
@@ -15,9 +18,10 @@ use broky_proto::v1::ErrorCode;
 use super::action::{Action, CallId};
 use super::context::Context;
 use super::jobs_request::{JobsAsked, Task};
-use super::request::Asked;
+use super::request::{Asked, Change, Kind};
 use super::running::Running;
 use crate::group::Group;
+use crate::limit::Stop;
 
 /// For some vbuckets: the offset below which all acknowledged messages lie.
 pub type Ends = Vec<(VBucketId, Offset)>;
@@ -53,26 +57,34 @@ impl Currency {
         asked: &Asked,
     ) -> Option<Result<(), Refusal>> {
         let group = &running.group;
-        let jobs = match asked {
-            Asked::Jobs(jobs) if can_miss_jobs(jobs, group) => jobs,
+        // A group with a full backlog reads no further. A list reports that with `has_unread`.
+        let (task, has_stopped, cure) = match asked {
+            Asked::Jobs(jobs) if can_miss_jobs(jobs, group) => {
+                (Some(&jobs.task), !group.wants_more(), "`stale` allows an old answer")
+            }
+            Asked::Change(change) if has_new_patterns(change, group) => {
+                (None, group.stop() == Some(Stop::Backlog), "it keeps its patterns, so retry")
+            }
             Asked::Jobs(_) | Asked::Join(_) | Asked::Change(_) => return Some(Ok(())),
         };
         match self {
             Self::Unasked => {
-                cx.out.push(Action::AskEnds(call, vbuckets_of(jobs, group, cx.site.vbucket)));
+                cx.out.push(Action::AskEnds(call, vbuckets_of(task, group, cx.site.vbucket)));
                 *self = Self::Asked;
             }
             Self::Asked => {}
+            Self::Refused(refusal) if task.is_none() => {
+                return Some(Err(cx.refusal(refusal.code, format!("a vbucket has no leader that answers; {cure}"))));
+            }
             Self::Refused(refusal) => return Some(Err(cx.refusal(refusal.code, refusal.reason.clone()))),
             Self::Behind { ends, answered_at, cursors_at } => {
                 ends.retain(|(vbucket, end)| group.progress().position(*vbucket).is_some_and(|(_, next)| next < *end));
-                // A group with a full backlog reads no further. A list reports that with `has_unread`.
-                if ends.is_empty() || !group.wants_more() {
+                if ends.is_empty() || has_stopped {
                     return Some(Ok(()));
                 }
                 let waited = cx.now().since(*answered_at);
                 if waited >= CATCH_UP_MAX {
-                    let reason = "the group has not read all acknowledged messages yet; `stale` allows an old answer";
+                    let reason = format!("the group has not read all acknowledged messages yet; {cure}");
                     return Some(Err(cx.refusal(ErrorCode::NotReady, reason)));
                 }
                 if *cursors_at <= cx.now() {
@@ -94,13 +106,20 @@ fn can_miss_jobs(jobs: &JobsAsked, group: &Group) -> bool {
     }
 }
 
-/// The vbuckets that can hold jobs of a call, and the vbucket with the group's records.
-fn vbuckets_of(jobs: &JobsAsked, group: &Group, of_records: VBucketId) -> Vec<VBucketId> {
-    let is_wanted = |vbucket: &VBucketId| match &jobs.task {
+fn has_new_patterns(change: &Change, group: &Group) -> bool {
+    let before = group.options();
+    change.kind == Kind::Update && before.with(&change.stated).is_ok_and(|after| after.patterns() != before.patterns())
+}
+
+/// The vbuckets that can hold jobs of a task, and the vbucket with the group's records. An update has no task, and needs all.
+fn vbuckets_of(task: Option<&Task>, group: &Group, of_records: VBucketId) -> Vec<VBucketId> {
+    let has_jobs = |task: &Task, vbucket: &VBucketId| match task {
         Task::Scan(scan) if scan.is_single => *vbucket == scan.next.0,
         Task::Scan(scan) => *vbucket >= scan.next.0,
         Task::Take { .. } | Task::Count | Task::Settle { .. } | Task::Order(_) | Task::Get(_) | Task::Trail(_) => true,
     };
     let read = group.positions().map(|(vbucket, ..)| vbucket);
-    read.filter(|vbucket| is_wanted(vbucket) && *vbucket != of_records).chain([of_records]).collect()
+    read.filter(|vbucket| task.is_none_or(|task| has_jobs(task, vbucket)) && *vbucket != of_records)
+        .chain([of_records])
+        .collect()
 }

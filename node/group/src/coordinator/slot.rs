@@ -283,7 +283,6 @@ fn run(
         });
         cx.out.extend(served.err().map(|refusal| Action::End(call, Some(refusal))));
     }
-    changes.apply_updates(cx, running);
     let next = running.turn(cx);
     let change = changes.turn(cx, &running.group);
     change.into_iter().chain((!waiting.is_empty()).then(|| cx.next_poll())).fold(next, Timestamp::min)

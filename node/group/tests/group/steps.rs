@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use broky_group::{
     Action, CallId, Clock, Coordinator, Demands, GroupName, GroupShare, Host, Options, Patterns, Settings, ShareRoom,
-    Support, Weighed,
+    Support, Ticket, Weighed,
 };
 use broky_proto::error::Refusal;
 use broky_proto::frame::{self, PREFIX_LEN};
@@ -13,9 +13,10 @@ use broky_proto::id::{
     ClusterId, Epoch, Incarnation, Lineage, MapVersion, Member, NodeId, Offset, VBucketCount, VBucketId,
 };
 use broky_proto::v1::consume_request::Request;
+use broky_proto::v1::start::Start;
 use broky_proto::v1::{
-    ConsumeRequest, ConsumeResponse, Cursor, Delivery, ErrorCode, Heartbeat, JobState, JobsAction, JobsRequest,
-    JobsResponse, Message, NewJob, PushRequest, PushResponse, Rights,
+    ConsumeRequest, ConsumeResponse, Cursor, Delivery, ErrorCode, GroupAction, GroupChange, Heartbeat, JobState,
+    JobsAction, JobsRequest, JobsResponse, Message, NewJob, PushRequest, PushResponse, Rights,
 };
 use broky_records::{Action as Records, Lead, NodeRoom, ShardView, Value, WorkerAddress};
 use bytes::Bytes;
@@ -46,6 +47,14 @@ struct Driver {
     answers: BTreeMap<CallId, Result<JobsResponse, ErrorCode>>,
     /// Whether the latest subscription has not sent its cursor yet.
     owes_cursor: bool,
+    /// The offset of the cursors that subscriptions send.
+    cursor: u64,
+    /// Where the leader's log ends.
+    end: u64,
+    /// The read that waits for a delivery.
+    read: Option<Ticket>,
+    /// The patterns and the offset of the latest resume.
+    resumed: (Vec<Bytes>, u64),
     heap_bytes: usize,
 }
 
@@ -175,7 +184,48 @@ fn queue_of_a_share_starts_at_a_full_coordinator() {
     driver.answer(call).unwrap();
 }
 
+#[test]
+fn new_patterns_wait_until_the_group_has_passed_all_earlier_messages() {
+    let mut driver = Driver::with_jobs(Message::default());
+    // Messages of other keys have arrived, and the subscription is too slow to report that.
+    driver.end = 7;
+    let call = driver.update_patterns("new");
+    for _ in 0..50 {
+        driver.run();
+        driver.pass(SECOND / 10);
+    }
+    assert_eq!(driver.answer(call).unwrap_err(), ErrorCode::NotReady);
+    assert_ne!(driver.resumed.0, ["new"]);
+
+    driver.cursor = 7;
+    let call = driver.update_patterns("new");
+    for _ in 0..10 {
+        driver.run();
+        driver.pass(SECOND / 100);
+    }
+    driver.answer(call).unwrap();
+    assert_eq!(driver.resumed, (vec!["new".into()], 7));
+
+    driver.resumed = Default::default();
+    driver.change_epoch();
+    driver.pass(SECOND);
+    driver.run();
+    assert_eq!(driver.resumed, (vec!["new".into()], 7), "the next coordinator has the same position");
+}
+
 impl Driver {
+    fn update_patterns(&mut self, pattern: &'static str) -> CallId {
+        let change = GroupChange {
+            group: "q".to_owned(),
+            action: GroupAction::Update.into(),
+            patterns: vec![pattern.into()],
+            rights: Some(Rights::default()),
+            ..GroupChange::default()
+        };
+        let first = ConsumeRequest { request: Some(Request::Change(change)) }.encode_to_vec();
+        self.coordinator.open_call(&mut self.node, Weighed::new(first.into()).unwrap(), &mut self.out).unwrap()
+    }
+
     /// Begins to enqueue jobs of 10 KB. The `backlog_max` exceeds the share, as after a change of the access file.
     fn offer(&mut self, queue: &'static str, count: usize) -> Result<CallId, Refusal> {
         let message = Some(Message { payload: vec![0; 10_000].into(), ..Message::default() });
@@ -199,6 +249,10 @@ impl Driver {
             out: Vec::new(),
             answers: BTreeMap::new(),
             owes_cursor: false,
+            cursor: 0,
+            end: 0,
+            read: None,
+            resumed: Default::default(),
             heap_bytes: 0,
         };
         driver.pass(SECOND);
@@ -264,23 +318,36 @@ impl Driver {
     fn carry_out(&mut self, action: Action) {
         match action {
             Action::Respond(call, frame) => {
-                self.answers.insert(call, Ok(ConsumeResponse::decode(&frame[PREFIX_LEN..]).unwrap().jobs.unwrap()));
+                let response = ConsumeResponse::decode(&frame[PREFIX_LEN..]).unwrap();
+                self.answers.insert(call, Ok(response.jobs.unwrap_or_default()));
             }
             Action::End(call, Some(refusal)) => _ = self.answers.insert(call, Err(refusal.code)),
             Action::Records(Records::Push(push, _, request)) => {
                 PushRequest::decode(request).unwrap().messages.into_iter().for_each(|record| self.node.store(record));
                 self.coordinator.handle_pushed(&mut self.node, push, Ok(PushResponse::default()), &mut self.out);
             }
-            Action::Records(Records::Open(..)) => self.owes_cursor = true,
-            Action::Records(Records::Read(source)) if self.owes_cursor => {
-                self.owes_cursor = false;
-                let cursors = vec![Cursor { lineage: 1, ..Cursor::default() }];
-                let delivery = Delivery { cursors, heartbeat: Some(Heartbeat::default()), ..Delivery::default() };
-                self.coordinator.handle_delivery(&mut self.node, source, Ok(frame::encode(&delivery)), &mut self.out);
+            Action::Records(Records::Open(_, open)) => {
+                if let Some(Start::Resume(resume)) = open.start.and_then(|it| it.start) {
+                    self.resumed = (open.patterns, resume.cursors[0].offset);
+                }
+                self.read = None;
+                self.owes_cursor = true;
+            }
+            Action::Records(Records::Read(source)) => self.read = Some(source),
+            Action::Records(Records::AskCursors(_)) => self.owes_cursor = true,
+            Action::AskEnds(call, _) => {
+                let ends = vec![(VBucketId(0), Offset(self.end))];
+                self.coordinator.handle_ends(&mut self.node, call, Ok(ends), &mut self.out);
             }
             Action::Records(Records::CountHeap(bytes)) => self.heap_bytes = bytes,
             Action::Claim(group, bytes) => _ = self.node.claims.insert(group, bytes),
             _ => {}
+        }
+        if let Some(source) = self.read.take_if(|_| self.owes_cursor) {
+            self.owes_cursor = false;
+            let cursors = vec![Cursor { lineage: 1, offset: self.cursor, ..Cursor::default() }];
+            let delivery = Delivery { cursors, heartbeat: Some(Heartbeat::default()), ..Delivery::default() };
+            self.coordinator.handle_delivery(&mut self.node, source, Ok(frame::encode(&delivery)), &mut self.out);
         }
     }
 }
