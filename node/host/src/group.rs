@@ -55,12 +55,6 @@ pub fn floors_from(
     all
 }
 
-/// Whether the vbucket with a group's records has a leader that can store them.
-#[must_use]
-pub fn has_leader(map: &ClusterMap, group: &str) -> bool {
-    records_of(map, group).is_some_and(|vbucket| vbucket.leader.is_some() && !vbucket.is_frozen())
-}
-
 fn records_of<'a>(map: &'a ClusterMap, group: &str) -> Option<&'a VBucket> {
     map.vbucket(vbucket_of(&GroupName::new(group).ok()?, map.vbucket_count()?))
 }

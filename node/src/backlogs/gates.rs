@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broky_group::{Answer, LEASE, Round, StoredGates};
-use broky_host::group::has_leader;
 use broky_ring::level::Level;
+use broky_ring::map::ClusterMap;
 use futures_util::future::join_all;
 
 use super::lock;
@@ -39,13 +39,8 @@ pub(super) async fn ask_for_stored(admin: &Admin) {
     let mut pause = PAUSES.0;
     loop {
         let map = maps.borrow_and_update().clone();
-        // Older nodes do not know the question. A cluster with a single node has none of them.
-        if map.level() < Level::KEEPING && map.nodes().count() > 1 {
-            break;
-        }
-        let living = map.nodes().filter(|(id, _)| map.alive(*id).is_some());
-        let asked = living.map(|(_, node)| admin.ask_node::<Vec<StoredGates>>(node, &Question::StoredGates));
-        for stored in join_all(asked).await.into_iter().flatten().flatten() {
+        let Some(answers) = stored_gates(admin, &map).await else { break };
+        for stored in answers {
             lock(&admin.hub.leases).handle_stored(admin.hub.now(), stored);
         }
         publish(admin);
@@ -60,17 +55,33 @@ pub(super) async fn ask_for_stored(admin: &Admin) {
     admin.inboxes.get().into_iter().flatten().for_each(|inbox| drop(inbox.send(ToWorker::AllGates)));
 }
 
-/// Ends the gates whose lease is over. Never returns.
+/// Asks the leaders about overdue gates, and ends those whose group is gone. Never returns.
 pub(super) async fn keep_expiring(admin: &Admin) {
     loop {
         let next = lock(&admin.hub.leases).next_timeout();
-        tokio::time::sleep(next.map_or(LEASE / 2, |next| next.since(admin.hub.now()))).await;
+        tokio::time::sleep(next.map_or(LEASE, |next| next.since(admin.hub.now()).max(PAUSES.1))).await;
+        let now = admin.hub.now();
+        if lock(&admin.hub.leases).next_timeout().is_none_or(|next| now < next) {
+            continue;
+        }
         let map = admin.control.map().borrow().clone();
-        for group in lock(&admin.hub.leases).handle_timeout(admin.hub.now(), |group| has_leader(&map, group)) {
-            tracing::warn!(group, "a group has no coordinator, so this node stops rejecting pushes for it");
+        match stored_gates(admin, &map).await.zip(map.vbucket_count()) {
+            Some((answers, count)) => answers.iter().for_each(|it| lock(&admin.hub.leases).review(now, it, count)),
+            None => lock(&admin.hub.leases).end_overdue(now),
         }
         publish(admin);
     }
+}
+
+/// The answers of the living nodes. `None` while a node may not know the question.
+async fn stored_gates(admin: &Admin, map: &ClusterMap) -> Option<Vec<StoredGates>> {
+    // A cluster with a single node has no older one.
+    if map.level() < Level::KEEPING && map.nodes().count() > 1 {
+        return None;
+    }
+    let living = map.nodes().filter(|(id, _)| map.alive(*id).is_some());
+    let asked = living.map(|(_, node)| admin.ask_node::<Vec<StoredGates>>(node, &Question::StoredGates));
+    Some(join_all(asked).await.into_iter().flatten().flatten().collect())
 }
 
 /// Passes the gates to the workers if they have changed.

@@ -29,7 +29,7 @@ pub fn stored_gates(shard: &dyn ShardView) -> StoredGates {
         (roster.options.when_full() == WhenFull::Reject).then(|| Grant::of_stored(&stored.group, &roster))
     };
     StoredGates {
-        vbuckets: shard.vbuckets().iter().filter(|vbucket| shard.lead(*vbucket).is_some()).collect(),
+        vbuckets: shard.vbuckets().iter().filter_map(|vbucket| Some((vbucket, shard.lead(vbucket)?.epoch))).collect(),
         grants: led_rosters(shard).into_iter().filter_map(grant).collect(),
     }
 }

@@ -1,8 +1,8 @@
 //! The gates of one node. A *gate* limits the pushes for one group with `reject`, at the vbuckets that the node leads.
 //!
 //! The group's coordinator renews the allowance in each [`Round`]. When the coordinator dies, the gate stays, and rejects
-//! pushes once the allowance is used up. After [`LEASE`] without a round, the gate ends, because its group may be gone.
-//! Its pins end with it, so it stays while the group cannot have a coordinator.
+//! pushes once the allowance is used up. After [`LEASE`] without a round, the gate is *overdue*, because its group may be gone.
+//! Its pins would end with it, so silence is not enough: it ends when the leader of the group's records has no such group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,11 +14,10 @@ use super::changes::Received;
 use super::{Answer, Grant, NodeRoom, Round, StoredGates};
 use crate::options::GroupName;
 use crate::record::{QUEUES_VERSION, Roster};
+use crate::vbucket_of;
 
-/// A gate ends after this time without a round.
+/// A gate is overdue after this time without a round.
 pub const LEASE: Duration = Duration::from_secs(30);
-/// The last part of a lease. It begins only when this node runs, and the group's vbucket has a leader.
-const ENDING: Duration = Duration::from_secs(15);
 
 /// A new process waits this long for the gates of the vbuckets without a leader.
 const HEARING: Duration = Duration::from_secs(15);
@@ -46,8 +45,6 @@ struct Lease<G> {
     gate: G,
     grant: Grant,
     until: Timestamp,
-    /// Whether `until` is the end of [`ENDING`].
-    is_ending: bool,
 }
 
 impl Grant {
@@ -74,7 +71,7 @@ impl Grant {
 
 impl<G> Lease<G> {
     fn new(now: Timestamp, gate: G, grant: Grant) -> Self {
-        Self { gate, grant, until: now.plus(LEASE.saturating_sub(ENDING)), is_ending: false }
+        Self { gate, grant, until: now.plus(LEASE) }
     }
 }
 
@@ -136,7 +133,7 @@ impl<G: Gate> Leases<G> {
     /// Adds the gates of stored groups that have sent no round yet.
     pub fn handle_stored(&mut self, now: Timestamp, StoredGates { vbuckets, grants }: StoredGates) {
         self.heard_at = self.heard_at.or(vbuckets.first().map(|_| now));
-        self.heard.extend(vbuckets);
+        self.heard.extend(vbuckets.into_iter().map(|(vbucket, _)| vbucket));
         for grant in grants {
             let Some(gate) = G::new(&grant).filter(|_| !self.leases.contains_key(&grant.group)) else { continue };
             gate.grant(grant.bytes);
@@ -151,24 +148,33 @@ impl<G: Gate> Leases<G> {
         self.heard.len() >= vbuckets.len() || self.heard_at.is_some_and(|at| now.since(at) >= HEARING)
     }
 
-    /// When the first lease ends.
+    /// When the first gate is overdue.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Timestamp> {
         self.leases.values().map(|lease| lease.until).min()
     }
 
-    /// Ends the gates whose lease is over, and returns the names of their groups. `has_leader` says whether the vbucket with a
-    /// group's records has a leader.
-    pub fn handle_timeout(&mut self, now: Timestamp, has_leader: impl Fn(&str) -> bool) -> Vec<String> {
-        for (group, lease) in self.leases.iter_mut().filter(|(_, lease)| lease.until <= now) {
-            let was_ending = std::mem::replace(&mut lease.is_ending, has_leader(group));
-            if !was_ending || !lease.is_ending {
-                lease.until = now.plus(ENDING);
+    /// Decides on the overdue gates whose records this answer covers: renews those of stored groups, and ends the others.
+    /// `asked_at` is the time of the question.
+    pub fn review(&mut self, asked_at: Timestamp, stored: &StoredGates, vbuckets: VBucketCount) {
+        let epochs: BTreeMap<_, _> = stored.vbuckets.iter().copied().collect();
+        let groups: BTreeSet<_> = stored.grants.iter().map(|grant| &grant.group).collect();
+        let before = self.leases.len();
+        self.leases.retain(|group, lease| {
+            let epoch = GroupName::new(group).ok().and_then(|name| epochs.get(&vbucket_of(&name, vbuckets)));
+            // A deposed leader may not know the group.
+            if asked_at < lease.until || epoch.is_none_or(|epoch| epoch.0 < lease.grant.epoch) {
+                return true;
             }
-        }
-        let ended: Vec<_> = self.leases.extract_if(.., |_, lease| lease.until <= now).map(|(group, _)| group).collect();
-        self.has_changed |= !ended.is_empty();
-        ended
+            lease.until = asked_at.plus(LEASE);
+            groups.contains(group)
+        });
+        self.has_changed |= self.leases.len() < before;
+    }
+
+    /// Ends all overdue gates, because nodes of 0.7.0 cannot be asked.
+    pub fn end_overdue(&mut self, now: Timestamp) {
+        self.has_changed |= self.leases.extract_if(.., |_, lease| lease.until <= now).count() > 0;
     }
 
     /// The gates for the shards, if they have changed since the previous call.
@@ -179,6 +185,8 @@ impl<G: Gate> Leases<G> {
 
 #[cfg(test)]
 mod tests {
+    use broky_proto::id::Epoch;
+
     use super::*;
 
     const ROOM: NodeRoom = NodeRoom { memory_bytes: 0, share_bytes: 0, used_bytes: 0, backlogs: 0 };
@@ -220,24 +228,19 @@ mod tests {
     }
 
     #[test]
-    fn gate_ends_one_lease_after_its_last_round() {
+    fn overdue_gate_ends_only_when_the_present_leader_lacks_its_group() {
         let (mut gates, now) = (Leases::<()>::default(), Timestamp(1));
-        gates.handle_round(now, round(1, "k"), ROOM);
-        gates.handle_round(now.plus(LEASE / 2), round(1, "k"), ROOM);
-        let ended_at = std::iter::from_fn(|| {
-            let due = gates.next_timeout()?;
-            gates.handle_timeout(due, |_| true);
-            Some(due)
-        });
-        assert_eq!(ended_at.last(), Some(now.plus(LEASE / 2 + LEASE)));
-    }
-
-    #[test]
-    fn gate_outlasts_a_pause_of_its_node_and_a_vbucket_without_a_leader() {
-        let (mut gates, now) = (Leases::<()>::default(), Timestamp(1));
-        gates.handle_round(now, round(1, "k"), ROOM);
-        for (leases, has_leader) in [(10, true), (11, false), (12, false), (13, true)] {
-            assert!(gates.handle_timeout(now.plus(LEASE * leases), |_| has_leader).is_empty());
-        }
+        gates.handle_round(now, round(2, "k"), ROOM);
+        let mut is_kept = |leases: u32, epoch: Option<u64>, grants: Vec<Grant>| {
+            let vbuckets = Vec::from_iter(epoch.map(|epoch| (VBucketId(0), Epoch(epoch))));
+            gates.review(now.plus(LEASE * leases), &StoredGates { vbuckets, grants }, VBucketCount::new(1).unwrap());
+            !gates.leases.is_empty()
+        };
+        assert!(is_kept(0, Some(2), Vec::new()), "the gate is not overdue");
+        assert!(is_kept(10, None, Vec::new()), "no leader answers");
+        assert!(is_kept(11, Some(1), Vec::new()), "a deposed leader answers");
+        assert!(is_kept(12, Some(3), round(0, "k").grants), "the group is stored");
+        assert!(is_kept(12, Some(3), Vec::new()), "that has renewed the gate");
+        assert!(!is_kept(13, Some(3), Vec::new()));
     }
 }

@@ -13,7 +13,7 @@ mod versions;
 
 use std::collections::BTreeMap;
 
-use broky_proto::id::VBucketId;
+use broky_proto::id::{Epoch, VBucketId};
 use broky_records::NodeRoom;
 use serde::{Deserialize, Serialize};
 
@@ -67,11 +67,11 @@ pub struct Grant {
     rival_in: Option<u64>,
 }
 
-/// The gates that the records at one shard call for. A new process asks for them, because a coordinator may not run yet.
+/// The gates that the records at one shard call for. A node asks for them when a coordinator may not run.
 #[derive(Serialize, Deserialize, Debug)]
 pub struct StoredGates {
-    /// The vbuckets that the shard leads.
-    pub(crate) vbuckets: Vec<VBucketId>,
+    /// The vbuckets that the shard leads, with their epochs.
+    pub(crate) vbuckets: Vec<(VBucketId, Epoch)>,
     pub(crate) grants: Vec<Grant>,
 }
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broky_group::{Answer, Demands, GroupOffsets, Leases, Round, Sent, stored_gates};
-use broky_host::group::{FloorsFrom, SharedGate, floors_from, has_leader, holds_copy, limits_in_shares, share_rooms};
+use broky_group::{Answer, Demands, GroupOffsets, Leases, Round, Sent, StoredGates, stored_gates};
+use broky_host::group::{FloorsFrom, SharedGate, floors_from, holds_copy, limits_in_shares, share_rooms};
 use broky_host::shard_view::MappedShard;
 use broky_proto::id::Member;
 use broky_proto::time::Timestamp;
@@ -49,8 +49,10 @@ impl World {
     pub(in crate::sim) fn send_rounds(&mut self, node: usize) {
         let now = self.clock(WorkerId { node, shard: 0 });
         self.rounds(node).is_due = false;
-        let process = self.nodes[node].process.as_mut().unwrap();
-        process.rounds_of_groups.leases.handle_timeout(now, |group| has_leader(&process.map, group));
+        if self.rounds(node).leases.next_timeout().is_some_and(|next| next <= now) {
+            let vbuckets = self.vbuckets;
+            self.stored_gates().iter().for_each(|stored| self.rounds(node).leases.review(now, stored, vbuckets));
+        }
         self.publish_gates(node);
         if self.rounds(node).awaits_gates {
             self.ask_for_stored_gates(node);
@@ -85,10 +87,14 @@ impl World {
         }
     }
 
+    fn stored_gates(&self) -> Vec<StoredGates> {
+        let shards = (0..self.nodes.len()).flat_map(|asked| self.running_shards(asked));
+        shards.map(|at| stored_gates(&MappedShard(&self.worker(at).shard, &self.worker(at).map))).collect()
+    }
+
     fn ask_for_stored_gates(&mut self, node: usize) {
         let now = self.clock(WorkerId { node, shard: 0 });
-        for at in (0..self.nodes.len()).flat_map(|asked| self.running_shards(asked)).collect::<Vec<_>>() {
-            let stored = stored_gates(&MappedShard(&self.worker(at).shard, &self.worker(at).map));
+        for stored in self.stored_gates() {
             self.rounds(node).leases.handle_stored(now, stored);
         }
         self.publish_gates(node);
