@@ -186,6 +186,11 @@ impl Checks {
         self.offsets.are_records(vbucket, from, to)
     }
 
+    /// Notes that the leader of the vbuckets with `is_led` has sent a round of its groups.
+    pub(super) fn note_round(&mut self, is_led: impl Fn(VBucketId) -> bool) {
+        self.groups.note_round(&self.offsets, is_led);
+    }
+
     /// Whether a message at an offset in `from..to` matches the reader's filter.
     pub(super) fn has_wanted(&self, sight: Sight, from: u64, to: u64) -> bool {
         self.offsets.find(sight, from, to).is_some()

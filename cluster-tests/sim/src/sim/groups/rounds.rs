@@ -73,6 +73,8 @@ impl World {
             let holds_copy = |vbucket, node| holds_copy(&process.map, vbucket, node);
             process.rounds_of_groups.demands.handle_answer(member.node, &answer, holds_copy);
         }
+        let process = self.nodes[node].process.as_ref().unwrap();
+        self.checks.note_round(|id| process.map.vbucket(id).is_some_and(|it| it.leader == Some(process.member)));
         if !self.rounds(node).demands.is_empty() || self.rounds(node).leases.next_timeout().is_some() {
             self.request_round(node);
         }
@@ -80,7 +82,8 @@ impl World {
 
     /// Keeps a new process from evicting until it has the gates of the stored groups.
     pub(in crate::sim) fn await_gates(&mut self, node: usize) {
-        if self.options.has_records() {
+        // The hoard has no groups, and its rule allows no process to exceed its memory meanwhile.
+        if self.options.has_records() && self.options.hoard_every_ms == 0 {
             self.nodes[node].process.as_mut().unwrap().workers.iter_mut().for_each(|worker| worker.shard.await_gates());
             self.rounds(node).awaits_gates = true;
             self.request_round(node);

@@ -1,4 +1,4 @@
-//! A group with `reject` gets each message that is committed after its creation or last seek, however full the nodes are. Only the
+//! A group with `reject` gets each message that is committed after its first round since its creation or last seek, however full the nodes are. Only the
 //! loss of all copies excuses a message. At a relay, the gap for that loss can include the first messages of the new lineage.
 
 use std::collections::BTreeMap;
@@ -7,13 +7,15 @@ use broky_group::WhenFull;
 use broky_proto::id::VBucketId;
 use broky_proto::limits::COUNTED_GAP_MAX;
 
-use super::{Broken, Facts, Offsets};
+use super::{Broken, Facts, Groups, Offsets};
 
 /// The offsets from which a group with `reject` must get all messages.
 #[derive(Default)]
 pub(super) struct Promise {
     /// The number of seeks in the group's roster. `None` while it has no roster, or does not reject.
     seeks: Option<u64>,
+    /// Whether a round has brought the group's gate to the nodes since `seeks` has changed.
+    has_gates: bool,
     from: BTreeMap<VBucketId, u64>,
 }
 
@@ -31,11 +33,21 @@ impl Promise {
 }
 
 /// Begins a new promise if the committed roster shows a creation or a seek.
-pub(super) fn see_roster(facts: &mut Facts, offsets: &Offsets) {
+pub(super) fn see_roster(facts: &mut Facts) {
     let roster = facts.stored.roster.as_ref().filter(|roster| roster.options.when_full() == WhenFull::Reject);
     let seeks = roster.map(|roster| roster.timeline.seeks);
     if std::mem::replace(&mut facts.promise.seeks, seeks) != seeks {
-        facts.stored.progress.keys().for_each(|vbucket| facts.promise.excuse(*vbucket, offsets.end(*vbucket)));
+        facts.promise.has_gates = false;
+    }
+}
+
+impl Groups {
+    /// Notes that the leader of the vbuckets with `is_led` has sent a round.
+    pub(in crate::sim::checks) fn note_round(&mut self, offsets: &Offsets, is_led: impl Fn(VBucketId) -> bool) {
+        for facts in self.0.iter_mut().filter(|facts| !facts.promise.has_gates && is_led(facts.vbucket)) {
+            facts.promise.has_gates = facts.promise.seeks.is_some();
+            facts.stored.progress.keys().for_each(|vbucket| facts.promise.excuse(*vbucket, offsets.end(*vbucket)));
+        }
     }
 }
 
@@ -46,7 +58,11 @@ pub(super) fn check_skipped(facts: &Facts, vbucket: VBucketId, offset: u64) -> R
     let is_loss_of_copies = |(of, from, to): &(VBucketId, u64, u64)| {
         *of == vbucket && (*from..*to).contains(&offset) && to - from >= COUNTED_GAP_MAX
     };
-    if is_promised && !facts.lost.iter().any(is_loss_of_copies) && !facts.rewound.contains(&(vbucket, offset)) {
+    if is_promised
+        && facts.promise.has_gates
+        && !facts.lost.iter().any(is_loss_of_copies)
+        && !facts.rewound.contains(&(vbucket, offset))
+    {
         return Err(("pinned", format!("a group with `reject` has lost offset {offset} of vbucket {vbucket}")));
     }
     Ok(())

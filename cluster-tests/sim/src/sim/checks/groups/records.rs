@@ -29,7 +29,7 @@ pub(super) fn see(facts: &mut Facts, offsets: &Offsets, name: &str, payload: &By
         facts.skipped.clear();
         facts.may_replay = true;
     }
-    pinned::see_roster(facts, offsets);
+    pinned::see_roster(facts);
     if facts.stored.roster.is_none() {
         return Ok(());
     }
