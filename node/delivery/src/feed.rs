@@ -329,11 +329,12 @@ impl Feed {
             let (from, start, seen) = (begin(vbucket), *starts.at(vbucket), view.seen());
             let to = resuming.map_or(start, |resuming| resuming.end_of(vbucket).min(start));
             // An offset below `base` belongs to an earlier lineage, whose messages the cluster has lost. Other offsets
-            // were evicted because the reader was too slow.
-            let reason = if from < seen.base { GapReason::Lost } else { GapReason::Slow };
-            (from < to).then(|| gap(vbucket, seen.lineage(), (from, to), reason))
+            // were evicted because the reader was too slow. Another node may still have those, so they get a gap of their own.
+            let parts = [(from, to.min(seen.base), GapReason::Lost), (from.max(seen.base), to, GapReason::Slow)];
+            parts.map(|(from, to, reason)| (from < to).then(|| gap(vbucket, seen.lineage(), (from, to), reason)))
         };
-        self.views().filter(|(vbucket, _)| interest.may_want_vbucket(*vbucket)).filter_map(missed).collect()
+        let wanted = self.views().filter(|(vbucket, _)| interest.may_want_vbucket(*vbucket));
+        wanted.flat_map(missed).flatten().collect()
     }
 }
 

@@ -1,11 +1,10 @@
-//! A group with `reject` gets each message that is committed after its first round since its creation or last seek, however full the nodes are. Only the
-//! loss of all copies excuses a message. At a relay, the gap for that loss can include the first messages of the new lineage.
+//! A group with `reject` gets each message that is committed after its first round since its creation or last seek, however full
+//! the nodes are. Only the loss of all copies excuses a message.
 
 use std::collections::BTreeMap;
 
 use broky_group::WhenFull;
 use broky_proto::id::VBucketId;
-use broky_proto::limits::COUNTED_GAP_MAX;
 
 use super::{Broken, Facts, Groups, Offsets};
 
@@ -55,14 +54,7 @@ impl Groups {
 pub(super) fn check_skipped(facts: &Facts, vbucket: VBucketId, offset: u64) -> Result<(), Broken> {
     let is_promised =
         facts.promise.seeks.is_some() && facts.promise.from.get(&vbucket).is_some_and(|from| *from <= offset);
-    let is_loss_of_copies = |(of, from, to): &(VBucketId, u64, u64)| {
-        *of == vbucket && (*from..*to).contains(&offset) && to - from >= COUNTED_GAP_MAX
-    };
-    if is_promised
-        && facts.promise.has_gates
-        && !facts.lost.iter().any(is_loss_of_copies)
-        && !facts.rewound.contains(&(vbucket, offset))
-    {
+    if is_promised && facts.promise.has_gates && !facts.rewound.contains(&(vbucket, offset)) {
         return Err(("pinned", format!("a group with `reject` has lost offset {offset} of vbucket {vbucket}")));
     }
     Ok(())
