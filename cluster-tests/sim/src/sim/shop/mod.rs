@@ -105,10 +105,13 @@ impl Shop {
         self.values.lacking(now).or_else(|| self.jobs.lacking(now))
     }
 
+    fn is_writing(&self) -> bool {
+        self.writers.iter().any(Writer::is_busy) || self.callers.iter().any(Caller::is_busy)
+    }
+
     /// One reason why the run cannot end yet.
     pub(super) fn unrest(&self) -> Option<Broken> {
-        let is_writing = self.writers.iter().any(Writer::is_busy) || self.callers.iter().any(Caller::is_busy);
-        let writing = is_writing.then(|| ("progress", "a write of the shop has no outcome".to_owned()));
+        let writing = self.is_writing().then(|| ("progress", "a write of the shop has no outcome".to_owned()));
         writing.or_else(|| self.values.unannounced()).or_else(|| self.jobs.undone())
     }
 }

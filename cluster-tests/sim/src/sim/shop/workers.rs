@@ -142,7 +142,9 @@ impl World {
             }
         }
         (0..self.shop.workers.members.len()).for_each(|member| self.step_shop_member(member));
-        if self.shop.workers.calls.len() < CALLS_MAX && (!is_calm || self.shop.jobs.undone().is_some()) {
+        // After a loss, jobs that the rules have forgotten can fill the group.
+        let has_work = !is_calm || self.shop.jobs.undone().is_some() || self.shop.is_writing();
+        if self.shop.workers.calls.len() < CALLS_MAX && has_work {
             let (request, purpose) = self.shop.next_request(now, is_calm);
             self.call(Request::Jobs(request), purpose);
         }
