@@ -192,6 +192,11 @@ impl Dedup {
         if run.first.is_retry_key() {
             self.retry_keys.replace(RetryKey { offset: run.offset, id: producer, sequence: run.first });
         } else if run.count > 0 {
+            // The leader has forgotten this producer, and it has begun again.
+            if self.producers.get(producer).is_some_and(|known| run.first <= known.last && known.used < run.offset) {
+                self.producers.remove(producer);
+                self.has_forgotten = true;
+            }
             self.note_run(producer, run, committed, |known| known.order.pass_unseen(known.last));
         }
     }
@@ -337,21 +342,21 @@ impl Dedup {
         Some(from..ends.into_iter().flatten().min()?)
     }
 
-    /// The entries at these offsets.
+    /// The entries at these offsets, and the ages of all.
     #[must_use]
     pub fn part(&self, offsets: Range<Offset>) -> DedupPart {
         DedupPart {
             producers: self.producers.within(offsets.clone()),
             keys: self.retry_keys.within(offsets),
             has_forgotten: self.has_forgotten,
-            marks: Vec::new(),
+            marks: self.window.marks(),
         }
     }
 
-    /// All entries from an offset on, and their ages.
+    /// All entries from an offset on.
     #[must_use]
     pub fn rest(&self, from: Offset) -> DedupPart {
-        DedupPart { marks: self.window.marks(), ..self.part(from..NO_END) }
+        self.part(from..NO_END)
     }
 
     /// An offset from which on there are at most about `count` producers and as many keys.

@@ -333,3 +333,18 @@ fn rejected_producers_take_bounded_memory_and_no_room_of_others() {
     assert_eq!([1, 3_000].map(|id| dedup.check(of(id, 2))), [Verdict::New, Verdict::OutOfSequence]);
     assert!(dedup.is_empty() && dedup.bytes().strangers <= 64 << 10, "{:?}", dedup.bytes());
 }
+
+#[test]
+fn follower_forgets_a_producer_that_has_begun_again_at_its_leader() {
+    let mut dedup = with(&[1, 2, 3, 4]);
+    dedup.replicated(P, SequenceRun { first: Sequence(1), count: 2, offset: Offset(50) }, ALL);
+    assert_eq!([2, 3].map(|sequence| dedup.check(message(sequence))), [duplicate(51), Verdict::New]);
+}
+
+#[test]
+fn parts_stay_small_after_each_producer_was_rejected() {
+    let mut dedup = Dedup::default();
+    (0..5_000).for_each(|offset| dedup.stored(of(offset + 1, 1), 1, Offset(offset), ALL));
+    (0..5_000).for_each(|step| dedup.refused(of(step * 37 % 5_000 + 1, 2)));
+    assert!(dedup.next_part(Offset::ZERO, 100).unwrap().end < Offset(120));
+}

@@ -48,6 +48,8 @@ pub struct LogSummary {
     pub synced: Epoch,
     /// Whether the replica lacks retained values that are older than its log.
     pub lacks_values: bool,
+    /// Whether the replica may lack the producers of some committed messages.
+    pub lacks_producers: bool,
     /// Whether the log is from a saved file that lacks its oldest messages, and has not been compared with a leader's log since.
     pub is_cut: bool,
 }

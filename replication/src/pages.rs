@@ -14,8 +14,6 @@ use broky_proto::id::{Offset, ProducerId};
 /// A full page is closed when it has this many entries, and this fraction of the table. A search for an unknown id visits each page.
 const PAGE_ENTRIES_MIN: usize = 448;
 const PAGE_DIVISOR: usize = 5;
-/// The end of the last page, whose entries can still change.
-const OPEN: Offset = Offset(u64::MAX);
 
 /// Clients choose the ids, so the hash has a random seed.
 #[expect(clippy::disallowed_types, reason = "each result of an iteration is sorted, or has no order")]
@@ -70,16 +68,23 @@ impl<V: Entry> Pages<V> {
     /// Calls `change` with the entry of an id. It may raise the entry's offset.
     #[inline(always)]
     pub(crate) fn change<T>(&mut self, id: ProducerId, change: impl FnOnce(&mut V) -> T) -> Option<T> {
-        if let Some(entry) = self.last.entries.get_mut(&id) {
-            return Some(change(entry));
+        let Page { offsets, entries, .. } = &mut self.last;
+        if let Some(entry) = entries.get_mut(&id) {
+            let result = change(entry);
+            offsets.end = offsets.end.max(entry.offset(offsets.start).plus(1));
+            return Some(result);
         }
-        let (mut entry, offset) = self.remove_closed(id)?;
-        let result = change(&mut entry);
-        self.insert(id, offset, entry);
+        let mut pages = self.closed.iter_mut().rev();
+        let (entry, offsets) = pages.find_map(|page| Some((page.entries.get_mut(&id)?, &page.offsets)))?;
+        let result = change(entry);
+        if entry.offset(offsets.start) >= offsets.end {
+            let (entry, offset) = self.remove_closed(id)?;
+            self.insert(id, offset, entry);
+        }
         Some(result)
     }
 
-    /// Adds an id that the table lacks. `offset` is at most the offset of the entry.
+    /// Adds an id that the table lacks. `offset` is the offset of the entry.
     pub(crate) fn insert(&mut self, id: ProducerId, offset: Offset, entry: V) {
         let len = self.last.entries.len();
         let is_large = len >= PAGE_ENTRIES_MIN.max(self.len() / PAGE_DIVISOR) && slots_for(len + 1) > slots_for(len);
@@ -89,8 +94,9 @@ impl<V: Entry> Pages<V> {
             self.closed.push(page);
             self.recount();
         }
-        let start = &mut self.last.offsets.start;
-        *start = if self.last.entries.is_empty() { offset } else { offset.min(*start) };
+        let Range { start, end } =
+            if self.last.entries.is_empty() { offset..offset } else { self.last.offsets.clone() };
+        self.last.offsets = start.min(offset)..end.max(offset.plus(1));
         self.last.entries.insert(id, entry);
         self.last.len_max = self.last.len_max.max(self.last.entries.len());
     }
@@ -135,6 +141,7 @@ impl<V: Entry> Pages<V> {
         let mut taken = Vec::new();
         for page in self.closed.iter_mut().chain([&mut self.last]).filter(|page| from < page.offsets.end) {
             let start = page.offsets.start;
+            page.offsets.end = from;
             let entries = page.entries.extract_if(|_, entry| entry.offset(start) >= from);
             taken.extend(entries.map(|(id, entry)| (entry.offset(start), id, entry)));
         }
@@ -207,7 +214,7 @@ fn slots_for(len: usize) -> usize {
 
 impl<V> Default for Page<V> {
     fn default() -> Self {
-        Self { offsets: Offset::ZERO..OPEN, len_max: 0, entries: Table::default() }
+        Self { offsets: Offset::ZERO..Offset::ZERO, len_max: 0, entries: Table::default() }
     }
 }
 

@@ -36,8 +36,10 @@ impl Survey {
     #[must_use]
     pub fn better_than(&self, own: &LogSummary, is_candidate: impl Fn(Member) -> bool) -> Option<Member> {
         let candidates = || self.copies.iter().filter(|(member, _)| is_candidate(*member));
-        let newer = candidates().filter(|(_, copy)| rank(copy) > rank(own));
-        let newer = newer.max_by_key(|(member, copy)| (rank(copy), *member));
+        // Among equal logs, one that recognises retries wins.
+        let worth = |copy: &LogSummary| (rank(copy), !copy.lacks_producers);
+        let newer = candidates().filter(|(_, copy)| worth(copy) > worth(own));
+        let newer = newer.max_by_key(|(member, copy)| (worth(copy), *member));
         let newest = newer.map_or(own, |(_, copy)| copy);
         if !newest.is_cut {
             return newer.map(|(member, _)| *member);

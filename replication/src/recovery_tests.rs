@@ -58,6 +58,15 @@ fn newest_epoch_wins_and_then_the_longest_log() {
 }
 
 #[test]
+fn of_equal_logs_the_one_with_its_producers_wins() {
+    let mut synced = copy(&[(1, 50)], 50);
+    let behind = synced.summary();
+    synced.dedup_mut().note_synced();
+    assert_eq!(better(&behind, &[synced.summary()]), Some(member(1)));
+    assert_eq!(better(&synced.summary(), &[behind]), None);
+}
+
+#[test]
 fn copy_without_its_older_values_wins_only_over_an_empty_one() {
     let lacking = [LogSummary { lacks_values: true, ..copy(&[(5, 50)], 50).summary() }];
     assert_eq!(better(&copy(&[(1, 1)], 1).summary(), &lacking), None);

@@ -76,8 +76,7 @@ impl Replica {
     /// A replica without a role that continues a saved log. `None` when the bounds are out of order.
     #[must_use]
     pub fn reopen(summary: LogSummary) -> Option<Self> {
-        let LogSummary { lineage, start, end, epochs, high_watermark, holes, synced, is_cut, lacks_values: _ } =
-            summary;
+        let LogSummary { lineage, start, end, epochs, high_watermark, holes, synced, is_cut, .. } = summary;
         let mut replica = Self { epochs, synced, is_cut, ..Self::new(lineage, start) };
         for hole in holes {
             if hole.is_empty() || hole.start < replica.log.end() {
@@ -226,6 +225,7 @@ impl Replica {
             holes: self.log.holes().to_vec(),
             synced: self.synced,
             lacks_values: false,
+            lacks_producers: self.dedup.known_end() < self.log.high_watermark(),
             is_cut: self.is_cut,
         }
     }

@@ -256,6 +256,7 @@ impl SavedLog {
             holes: self.holes.as_chunks().0.iter().map(|&[from, to]| Offset(from)..Offset(to)).collect(),
             synced: Epoch(self.synced.unwrap_or_default()),
             lacks_values: !self.has_values,
+            lacks_producers: self.producers_end < self.high_watermark,
             is_cut: self.is_cut,
         })?;
         let Self { producers, has_forgotten, retry_keys, .. } = self;

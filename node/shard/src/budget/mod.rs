@@ -19,7 +19,6 @@ use thiserror::Error;
 use self::census::{Census, PublishedCensus};
 use self::retries::RetryRoom;
 use crate::ids::ShardId;
-use crate::room::Room;
 
 /// An account rounds the memory in use up to a multiple of this size.
 const GRAIN_BYTES: usize = 16 << 10;
@@ -284,11 +283,14 @@ impl Budget {
     ///
     /// All three together may take half of the common memory. The history of the same writes fills the other half. Evictable values
     /// always have the rest of the room for values, and a sixteenth of the common memory, so that a new one can still be read.
-    pub(crate) fn evictable_bytes_max(&self, room: &Room) -> usize {
+    pub(crate) fn evictable_bytes_max(&self, value_bytes: usize, group_bytes: usize) -> usize {
         let unreserved_bytes = self.kept_bytes_max().saturating_sub(self.reserved_bytes.load(Relaxed));
         let half_bytes = (self.common_bytes() / 2).min(unreserved_bytes);
-        let idle_bytes = half_bytes.saturating_sub(room.values.used_bytes + room.groups.used_bytes);
-        idle_bytes.max(room.values.free_bytes()).max(self.evictable_bytes_min()).min(self.evictable_cap_bytes)
+        let idle_bytes = half_bytes.saturating_sub(value_bytes + group_bytes);
+        idle_bytes
+            .max(self.retained_bytes_max().saturating_sub(value_bytes))
+            .max(self.evictable_bytes_min())
+            .min(self.evictable_cap_bytes)
     }
 
     fn evictable_bytes_min(&self) -> usize {
@@ -358,7 +360,7 @@ impl Budget {
             ("evictable", self.evictable_bytes_min()),
             ("queues", self.backlog_share_bytes()),
             ("groups", self.group_bytes_max()),
-            ("retries", self.retries.bytes_max),
+            ("retries", self.retries.share_bytes),
             ("producers", self.retries.old_producer_bytes_max),
             ("retry_keys", self.retries.old_key_bytes_max),
             ("reserve", self.limit_bytes - self.target_bytes()),

@@ -12,8 +12,8 @@ const PART_ENTRIES: usize = 8 << 10;
 /// The limits, and the memory in use. Clones share that.
 #[derive(Clone, Debug)]
 pub(crate) struct RetryRoom {
-    /// At this memory of both kinds, leaders reject new producers and keys.
-    pub(crate) bytes_max: usize,
+    /// The room of both kinds, while values and groups leave it.
+    pub(crate) share_bytes: usize,
     /// Above these sizes, the entries from before the retry window go.
     pub(crate) old_producer_bytes_max: usize,
     pub(crate) old_key_bytes_max: usize,
@@ -25,17 +25,31 @@ pub(crate) struct RetryRoom {
 struct Used {
     producer_bytes: AtomicUsize,
     key_bytes: AtomicUsize,
+    /// The part of the share that values and groups take.
+    yielded_bytes: AtomicUsize,
 }
 
 impl RetryRoom {
     pub(super) fn new(memory_bytes: usize) -> Self {
         Self {
-            bytes_max: memory_bytes / 3,
+            share_bytes: memory_bytes / 3,
             old_producer_bytes_max: memory_bytes / 8,
             old_key_bytes_max: memory_bytes / 32,
             part_entries: PART_ENTRIES,
             used: Arc::default(),
         }
+    }
+
+    /// At this memory of both kinds, leaders reject new producers and keys.
+    #[inline]
+    pub(crate) fn bytes_max(&self) -> usize {
+        self.share_bytes - self.used.yielded_bytes.load(Relaxed)
+    }
+
+    /// Shrinks the room to the memory that values, groups and a short history leave. A quarter of the share always remains.
+    pub(crate) fn fit_into(&self, free_bytes: usize) {
+        let bytes_max = free_bytes.clamp(self.share_bytes / 4, self.share_bytes);
+        self.used.yielded_bytes.store(self.share_bytes - bytes_max, Relaxed);
     }
 
     /// Replaces one shard's part of the memory in use.
@@ -51,7 +65,7 @@ impl RetryRoom {
 
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
-        self.used_bytes() >= self.bytes_max
+        self.used_bytes() >= self.bytes_max()
     }
 
     #[inline]
@@ -65,6 +79,6 @@ impl RetryRoom {
     }
 
     fn is_nearly_full(&self) -> bool {
-        self.used_bytes() >= super::three_quarters(self.bytes_max)
+        self.used_bytes() >= super::three_quarters(self.bytes_max())
     }
 }

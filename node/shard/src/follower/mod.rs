@@ -343,7 +343,8 @@ impl Follower<'_> {
     }
 
     /// Adds the deduplication state that the leader sends at the end of a catch-up.
-    pub(crate) fn handle_synced(&mut self, leader: Member, synced: Synced) -> Result<u64, InboundError> {
+    pub(crate) fn handle_synced(&mut self, id: InboundId, leader: Member, synced: Synced) -> Result<u64, InboundError> {
+        self.from_leaders.link_mut(id).is_room_due = true;
         let mut checked = Vec::with_capacity(synced.vbuckets.len());
         for entry in synced.vbuckets {
             checked.push((vbucket_of(entry.vbucket, self.vbuckets)?, decode_part(&entry)?, entry));
@@ -353,9 +354,9 @@ impl Follower<'_> {
                 && let Some(replica) = self.logs.replica_mut(vbucket)
             {
                 replica.dedup_mut().merge(part);
+                replica.commit_to(Offset(entry.high_watermark));
                 if !entry.is_partial {
                     replica.dedup_mut().note_synced();
-                    replica.commit_to(Offset(entry.high_watermark));
                     replica.note_synced(Epoch(entry.epoch));
                 }
             }

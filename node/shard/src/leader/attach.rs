@@ -182,6 +182,7 @@ fn log_summary(summary: &Summary) -> Result<LogSummary, PeerError> {
         holes: holes.iter().map(|&[from, to]| Offset(from)..Offset(to)).collect(),
         synced: Epoch(copy.synced),
         lacks_values: summary.lacks_values,
+        lacks_producers: summary.producers_end.is_some_and(|end| end < copy.high_watermark),
         is_cut: copy.is_cut,
     })
 }

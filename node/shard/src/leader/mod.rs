@@ -160,6 +160,11 @@ impl Leading {
         self.full_of_retries.iter().any(|id| self.is_open(*id))
     }
 
+    /// Whether a follower has no room for more producers and retry keys, and may have less room than this node.
+    fn is_short_of_retry_room(&self, link: SessionId) -> bool {
+        self.full_of_retries.contains(&link) && self.reports.contains_key(&self.session(link).member)
+    }
+
     /// Whether a follower that gets the new messages of a vbucket has no room for new producers and retry keys.
     pub(crate) fn lacks_retry_room_for(&self, vbucket: VBucketId) -> bool {
         self.full_of_retries.iter().filter_map(|id| self.sessions.get(id)).any(|it| it.stage(vbucket).is_live())

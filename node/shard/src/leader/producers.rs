@@ -1,7 +1,7 @@
 //! Sends a follower the producers and retry keys that it lacks, at the end of its catch-up.
 //!
 //! A vbucket can remember millions. A follower that was in sync lacks only those of the newest messages, so a failover sends
-//! few. Another follower gets them in parts, within the window of its link. Its vbucket stays behind until the rest fits one part.
+//! few. Another follower gets them in parts, within the window of its link and its own room. Its vbucket stays behind until the rest fits one part.
 //!
 //! **Invariant:** a part names no message that the follower lacks. Otherwise it could lead, and take a lost message for stored.
 
@@ -60,8 +60,9 @@ impl Leader<'_> {
     /// lets them wait for the next pass.
     pub(super) fn send_large_states(&mut self, id: SessionId, turn: Turn, out: &mut Outbox) {
         let part_entries = self.config.memory.retries().part_entries;
+        let has_room = !self.leading.is_short_of_retry_room(id);
         let session = self.leading.session_mut(id);
-        let mut room_entries = if session.catch_up_room().is_some() { part_entries } else { 0 };
+        let mut room_entries = if has_room && session.catch_up_room().is_some() { part_entries } else { 0 };
         let mut parts = SyncedChunk::default();
         for (vbucket, stage) in session.stages().collect::<Vec<_>>() {
             let Stage::Behind { begun, next, turn: of } = stage else { continue };
@@ -74,13 +75,21 @@ impl Leader<'_> {
                 continue;
             }
             room_entries = room_entries.saturating_sub(dedup.len());
-            let Some(offsets) = dedup.next_part(from, part_entries).filter(|offsets| offsets.end <= next) else {
+            // The follower commits up to this offset. So a later restart of its log keeps the part.
+            let committed = replica.log().high_watermark().min(next);
+            let Some(offsets) = dedup.next_part(from, part_entries).filter(|offsets| offsets.end <= committed) else {
                 continue;
             };
             session.lacks_producers_from.insert(vbucket, offsets.end);
             session.set_stage(vbucket, Stage::Behind { begun, next, turn: Turn::Waits });
             let (vbucket, epoch) = (vbucket.0.into(), replica.epoch().0);
-            parts.add(SyncedVBucket { vbucket, epoch, is_partial: true, ..encode_part(dedup.part(offsets)) });
+            parts.add(SyncedVBucket {
+                vbucket,
+                epoch,
+                high_watermark: committed.0,
+                is_partial: true,
+                ..encode_part(dedup.part(offsets))
+            });
             if parts.is_full() {
                 parts.send(session, id, self.now, out);
             }

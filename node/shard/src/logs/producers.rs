@@ -5,6 +5,9 @@ use broky_proto::id::{Offset, ProducerId, Sequence};
 use broky_proto::replicate::PeerError;
 use broky_replication::{DedupPart, ProducerState, RetryKey, SequenceRun};
 
+/// No producer pushes more in a row. Sums of such counts do not overflow.
+const RUN_MESSAGES_MAX: u64 = 1 << 56;
+
 /// The caller sets the fields about the log.
 pub(crate) fn encode_part(part: DedupPart) -> SyncedVBucket {
     SyncedVBucket {
@@ -46,6 +49,10 @@ fn encode_producer(known: ProducerState) -> data_v1::ProducerState {
 fn decode_producer(known: &data_v1::ProducerState) -> Result<ProducerState, PeerError> {
     if [known.run_counts.len(), known.run_offsets.len()] != [known.run_firsts.len(); 2] {
         return Err(PeerError::Lengths);
+    }
+    let overflows = |(offset, count): (&u64, &u64)| *count > RUN_MESSAGES_MAX || offset.checked_add(*count).is_none();
+    if known.run_offsets.iter().zip(&known.run_counts).any(overflows) {
+        return Err(PeerError::Malformed("a run of a producer ends beyond the last offset".to_owned()));
     }
     let runs = known.run_firsts.iter().zip(&known.run_counts).zip(&known.run_offsets);
     let run = |((first, count), offset): ((&u64, &u64), &u64)| SequenceRun {

@@ -211,6 +211,7 @@ impl Allocator<'_> {
 
     fn take_census(&mut self) {
         self.renew_waste();
+        self.memory.fit_retries(self.config, self.delivery.retained());
         let kept_bytes = self.memory.unevictable_bytes(self.config, self.delivery.retained());
         let room_bytes = self.config.memory.target_bytes().saturating_sub(kept_bytes);
         self.evictor().take_census(room_bytes);

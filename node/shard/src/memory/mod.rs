@@ -137,6 +137,12 @@ impl Memory {
         left_bytes.clamp(limit_bytes / 32, limit_bytes / 2) / usize::from(config.shards)
     }
 
+    /// Lets the room for producers and retry keys follow the values and groups. The history keeps an eighth of the memory.
+    pub(crate) fn fit_retries(&self, config: &ShardConfig, own: &Retained) {
+        let taken_bytes = self.value_and_group_bytes(config, own) + config.memory.limit_bytes() / 8;
+        config.memory.retries().fit_into(config.memory.target_bytes().saturating_sub(taken_bytes));
+    }
+
     fn value_and_group_bytes(&self, config: &ShardConfig, own: &Retained) -> usize {
         let others = config.memory.sum_of_others(config.shard);
         let values = own.value_bytes() + own.evictable().bytes() + others.value_bytes + others.evictable_bytes;

@@ -182,7 +182,7 @@ impl Shard {
                 Some(self.follower().store_block(id, leader, block, header, copy, out)?)
             }
             FromLeader::Synced(synced) => {
-                let seq = self.follower().handle_synced(leader, synced)?;
+                let seq = self.follower().handle_synced(id, leader, synced)?;
                 self.review_closed(out);
                 Some(seq)
             }

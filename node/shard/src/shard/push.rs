@@ -237,6 +237,7 @@ impl Shard {
 
     /// Advances the retry window. Call this in pauses of at least [`broky_replication::retry_window_step`].
     pub fn age_retries(&mut self, out: &mut Outbox) {
+        self.memory.fit_retries(&self.config, self.delivery.retained());
         self.memory.producers.age(&mut self.logs, self.config.vbuckets);
         self.defer_forgetting(out);
     }

@@ -38,7 +38,7 @@ impl Store<'_> {
         storing.push = other.filter(|other| has_begun(replica.dedup(), other)).unwrap_or(own);
 
         let room = self.config.memory.retries();
-        let reserve_bytes = room.bytes_max / RESERVE_DIVISOR / self.config.vbuckets.len();
+        let reserve_bytes = room.share_bytes / RESERVE_DIVISOR / self.config.vbuckets.len();
         let is_exempt = |entry: &Entry| {
             storing.value_limit == ValueLimit::Ignored
                 || is_own_key(entry.key.of(entry.message.of(storing.request)))

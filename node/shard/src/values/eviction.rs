@@ -66,7 +66,8 @@ impl Retainer<'_> {
         }
         let others = self.config.memory.sum_of_others(self.config.shard);
         let config = self.config;
-        let common_room = config.memory.evictable_bytes_max(&Room::of(config, self.retained, self.group_heap_bytes));
+        let Room { values, groups, .. } = Room::of(config, self.retained, self.group_heap_bytes);
+        let common_room = config.memory.evictable_bytes_max(values.used_bytes, groups.used_bytes);
         self.retained.evictable_mut().mark(values_max, |pool| {
             let (room, kept_bytes, others_ns) = match pool.share() {
                 Some(share) => (room_in(share), share.evictable_bytes(), exchange_oldest(config, share, pool)),

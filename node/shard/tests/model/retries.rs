@@ -116,3 +116,12 @@ fn retry_under_the_other_identity_is_stored_once_in_each_vbucket() {
     }
     assert_eq!(pair.leader.stats().pushed_messages, 2);
 }
+
+#[test]
+fn small_new_follower_copies_no_more_producers_than_fit() {
+    let mut pair = Pair::with_memories([16 * MEMORY_BYTES, MEMORY_BYTES]);
+    (1..=120_000).for_each(|id| drop(push(&mut pair, &request("hot", id, 1))));
+    pair.add_learner();
+    assert!((0..300).all(|_| pair.step_to_sync() < 4), "one vbucket stays behind");
+    assert!(knows(&pair.other, &request("hot", 1, 1)) && !knows(&pair.other, &request("hot", 120_000, 1)));
+}
