@@ -195,19 +195,29 @@ impl Node {
         drop(self);
     }
 
-    /// Stops the node, and then writes its copies into its data directory. The next start loads them.
+    /// Stops the node, and then writes its copies into its data directory. The next start loads them. After a failure,
+    /// `wants_retry` decides on another attempt.
     ///
     /// # Errors
     /// Nothing is saved: the disk fails or lacks room for the values and groups, or another node could not read the
     /// registration of the next process.
-    pub fn stop_and_save(mut self, data_dir: &Path) -> std::io::Result<()> {
+    pub fn stop_and_save(
+        mut self,
+        data_dir: &Path,
+        mut wants_retry: impl FnMut(&std::io::Error) -> bool,
+    ) -> std::io::Result<()> {
         let map = self.control.map().borrow().clone();
-        let shards = self.end_threads();
+        let mut shards = self.end_threads();
         if shards.is_empty() {
             return Ok(());
         }
         self.hub.knows_jobs().check().map_err(|refusal| std::io::Error::other(refusal.reason))?;
-        save(data_dir, &self.control, &map, shards)
+        loop {
+            match save(data_dir, &self.control, &map, &mut shards) {
+                Err(error) if wants_retry(&error) => {}
+                saved => return saved,
+            }
+        }
     }
 
     /// Returns no shard when the workers have not started.

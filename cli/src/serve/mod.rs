@@ -3,7 +3,7 @@
 mod directory;
 pub(crate) mod logging;
 
-use std::io;
+use std::io::{self, IsTerminal as _};
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -40,6 +40,8 @@ const CLIENTS_FEW: usize = 64;
 const WORKERS_MAX: u16 = 1024;
 /// How often a node logs a warning when other hosts can reach it without encryption and authentication.
 const INSECURE_REMINDER: Duration = Duration::from_secs(60);
+/// The pause between two attempts to save.
+const SAVE_PAUSE: Duration = Duration::from_secs(2);
 /// With `--stop-with-stdin`: how long the node may take to stop after stdin has ended. Then the process ends itself.
 const ORPHAN_STOP: Duration = Duration::from_secs(10);
 /// How long open calls may delay a save. A stalled reader never ends its call, and the supervisor's grace is running.
@@ -97,7 +99,25 @@ pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
     // The side of a split that ends has the last copies of its writes.
     let is_planned = outcome.is_ok() || is_abandoned;
     if let Some(directory) = save_to.filter(|_| is_planned) {
-        node.stop_and_save(&directory).context("--save-on-stop: nothing is saved").or_exit(IO_ERROR)?;
+        let mut has_failed = false;
+        let wants_retry = |error: &io::Error| {
+            // Only a person can make room before a supervisor kills the process.
+            if !io::stderr().is_terminal() {
+                return false;
+            }
+            if !std::mem::replace(&mut has_failed, true) {
+                tracing::error!(
+                    target: LOG_TARGET,
+                    %error,
+                    path = %directory.display(),
+                    "the node cannot save, and waits: make room in this folder, or press Ctrl-C again to give the data up"
+                );
+            }
+            runtime.block_on(async { tokio::time::timeout(SAVE_PAUSE, end.wait()).await.is_err() })
+        };
+        let failure =
+            || format!("nothing is saved in {}; give --data-dir a disk with room for --memory", directory.display());
+        node.stop_and_save(&directory, wants_retry).with_context(failure).or_exit(IO_ERROR)?;
         return outcome;
     }
     node.stop();

@@ -27,7 +27,7 @@ const SLACK_BYTES: u64 = 64 << 10;
 /// Writes the file. After a failure there is none, and the draft takes no room.
 ///
 /// `map` is from before the stop, because the other nodes remove a stopping process from the ISRs.
-pub(crate) fn save(directory: &Path, control: &Control, map: &ClusterMap, mut shards: Vec<Shard>) -> io::Result<()> {
+pub(crate) fn save(directory: &Path, control: &Control, map: &ClusterMap, shards: &mut Vec<Shard>) -> io::Result<()> {
     let started = Instant::now();
     shards.retain(|shard| shard.config().shard.0 < shard.config().shards);
     shards.sort_by_key(|shard| shard.config().shard.0);
@@ -57,7 +57,7 @@ pub(crate) fn save(directory: &Path, control: &Control, map: &ClusterMap, mut sh
     let mut superseded = Kept::all(directory);
     superseded.retain(is_superseded);
 
-    let writer = write_draft(directory, &header, &shards, is_superseded)?;
+    let writer = write_draft(directory, &header, shards, is_superseded)?;
     let core_end = writer.position();
     // In a recovery, the copies of an abandoned side of a split could win over those of the kept side. So no start loads them.
     let is_abandoned = *control.ended().borrow() == Some(End::Abandoned);
@@ -69,9 +69,9 @@ pub(crate) fn save(directory: &Path, control: &Control, map: &ClusterMap, mut sh
     );
     // A file that stays only takes room.
     superseded.iter().for_each(|file| drop(fs::remove_file(&file.path)));
-    let history = Size { core_bytes: 0, history_bytes: history_bytes(&shards) };
+    let history = Size { core_bytes: 0, history_bytes: history_bytes(shards) };
     give_way(directory, free_bytes(directory), history, is_superseded);
-    match write_history(writer, &shards) {
+    match write_history(writer, shards) {
         Ok(bytes) => tracing::info!(bytes, seconds = started.elapsed().as_secs_f32(), "the node has saved its copies"),
         Err(error) => {
             let bytes = leave_room(&path, core_end, &error).unwrap_or(core_end);
