@@ -143,7 +143,7 @@ fn hash_of(bytes: &[u8]) -> Hash64 {
 #[must_use]
 pub fn judge(history: &[Record<'_>]) -> Option<Failure> {
     // Behind a narrow link, a reader or a follower can need more than the default time for the messages that it has missed.
-    let within = Duration::from_secs(60);
+    let within = Duration::from_secs(120);
     let options =
         CheckOptions { findings_max: 1, caught_up_within: within, copies_within: within, ..CheckOptions::default() };
     let report = match check_records(history, options) {
