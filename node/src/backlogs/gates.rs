@@ -44,7 +44,7 @@ pub(super) async fn ask_for_stored(admin: &Admin) {
             lock(&admin.hub.leases).handle_stored(admin.hub.now(), stored);
         }
         publish(admin);
-        if map.vbucket_count().is_some_and(|count| lock(&admin.hub.leases).has_heard_all(admin.hub.now(), count)) {
+        if map.vbucket_count().is_some_and(|count| lock(&admin.hub.leases).has_heard_all(count)) {
             break;
         }
         let has_new_map = tokio::time::timeout(pause, maps.changed()).await.is_ok();
@@ -66,7 +66,9 @@ pub(super) async fn keep_expiring(admin: &Admin) {
         }
         let map = admin.control.map().borrow().clone();
         match stored_gates(admin, &map).await.zip(map.vbucket_count()) {
-            Some((answers, count)) => answers.iter().for_each(|it| lock(&admin.hub.leases).review(now, it, count)),
+            Some((answers, count)) => answers
+                .iter()
+                .for_each(|it| lock(&admin.hub.leases).review(now, it, |name| broky_group::vbucket_of(name, count))),
             None => lock(&admin.hub.leases).end_overdue(now),
         }
         publish(admin);

@@ -111,6 +111,12 @@ impl Hub {
         }
     }
 
+    /// Replaces the rounds, which a worker without a control plane lacks.
+    #[cfg(test)]
+    pub(crate) fn assume_upgraded(&self) {
+        self.versions.send_replace(Versions::ALL);
+    }
+
     /// Whether all living nodes know backlogs.
     pub(crate) fn is_upgraded(&self) -> bool {
         self.versions.borrow().knows_backlogs

@@ -68,7 +68,7 @@ enum ReplicaRoom {
 pub struct Demands {
     open: BTreeMap<GroupName, Demand>,
     /// Groups that reject no longer, each with its epoch, and the time of the first round that has said so. One [`LEASE`] later,
-    /// their gates have ended anyway.
+    /// their gates are overdue, and each node ends them itself.
     closed: BTreeMap<GroupName, (Epoch, Option<Timestamp>)>,
     /// The rivals of each share, from the latest answer that has shares.
     rivals: BTreeMap<u64, usize>,
@@ -165,7 +165,7 @@ impl Demands {
         self.open.insert(name.clone(), demand);
     }
 
-    /// Takes a group out of the rounds. Its gates stay until their lease ends.
+    /// Takes a group out of the rounds. Its gates stay for the next coordinator.
     pub(crate) fn close(&mut self, name: &GroupName) {
         self.open.remove(name);
     }

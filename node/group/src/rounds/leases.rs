@@ -14,13 +14,9 @@ use super::changes::Received;
 use super::{Answer, Grant, NodeRoom, Round, StoredGates};
 use crate::options::GroupName;
 use crate::record::{QUEUES_VERSION, Roster};
-use crate::vbucket_of;
 
 /// A gate is overdue after this time without a round.
 pub const LEASE: Duration = Duration::from_secs(30);
-
-/// A new process waits this long for the gates of the vbuckets without a leader.
-const HEARING: Duration = Duration::from_secs(15);
 
 /// The counter with which the shards of a node admit pushes.
 pub trait Gate: Sized {
@@ -36,9 +32,8 @@ pub struct Leases<G: Gate> {
     /// Whether the shards have an outdated list of gates.
     has_changed: bool,
     received: Received,
-    /// The vbuckets whose [`StoredGates`] this process has, and when it got the first one.
+    /// The vbuckets for which this process has the [`StoredGates`].
     heard: BTreeSet<VBucketId>,
-    heard_at: Option<Timestamp>,
 }
 
 struct Lease<G> {
@@ -77,13 +72,7 @@ impl<G> Lease<G> {
 
 impl<G: Gate> Default for Leases<G> {
     fn default() -> Self {
-        Self {
-            leases: BTreeMap::new(),
-            has_changed: false,
-            received: Received::default(),
-            heard: BTreeSet::new(),
-            heard_at: None,
-        }
+        Self { leases: BTreeMap::new(), has_changed: false, received: Received::default(), heard: BTreeSet::new() }
     }
 }
 
@@ -107,7 +96,8 @@ impl<G: Gate> Leases<G> {
             let replaced = same.take_if(|lease| !lease.grant.has_same_gate(&grant));
             self.has_changed |= same.is_none();
             let Some(gate) = same.map(|lease| lease.gate).or_else(|| G::new(&grant)) else { continue };
-            let admitted_bytes = gate.grant(grant.bytes) + replaced.map_or(0, |lease| lease.gate.grant(0));
+            // The shards apply a replaced gate until they get the new one, so it must not close.
+            let admitted_bytes = gate.grant(grant.bytes) + replaced.map_or(0, |lease| lease.gate.grant(grant.bytes));
             if admitted_bytes > 0 {
                 admitted.insert(grant.group.clone(), admitted_bytes);
             }
@@ -132,7 +122,6 @@ impl<G: Gate> Leases<G> {
 
     /// Adds the gates of stored groups that have sent no round yet.
     pub fn handle_stored(&mut self, now: Timestamp, StoredGates { vbuckets, grants }: StoredGates) {
-        self.heard_at = self.heard_at.or(vbuckets.first().map(|_| now));
         self.heard.extend(vbuckets.into_iter().map(|(vbucket, _)| vbucket));
         for grant in grants {
             let Some(gate) = G::new(&grant).filter(|_| !self.leases.contains_key(&grant.group)) else { continue };
@@ -142,10 +131,11 @@ impl<G: Gate> Leases<G> {
         }
     }
 
-    /// Whether a new process may stop asking for [`StoredGates`], and begin to evict.
+    /// Whether a new process may stop asking for [`StoredGates`], and begin to evict. A vbucket without a leader may hold the
+    /// records of any group, so no time is long enough.
     #[must_use]
-    pub fn has_heard_all(&self, now: Timestamp, vbuckets: VBucketCount) -> bool {
-        self.heard.len() >= vbuckets.len() || self.heard_at.is_some_and(|at| now.since(at) >= HEARING)
+    pub fn has_heard_all(&self, vbuckets: VBucketCount) -> bool {
+        self.heard.len() >= vbuckets.len()
     }
 
     /// When the first gate is overdue.
@@ -155,13 +145,13 @@ impl<G: Gate> Leases<G> {
     }
 
     /// Decides on the overdue gates whose records this answer covers: renews those of stored groups, and ends the others.
-    /// `asked_at` is the time of the question.
-    pub fn review(&mut self, asked_at: Timestamp, stored: &StoredGates, vbuckets: VBucketCount) {
+    /// `asked_at` is the time of the question, and `vbucket_of` names the vbucket with a group's records.
+    pub fn review(&mut self, asked_at: Timestamp, stored: &StoredGates, vbucket_of: impl Fn(&GroupName) -> VBucketId) {
         let epochs: BTreeMap<_, _> = stored.vbuckets.iter().copied().collect();
         let groups: BTreeSet<_> = stored.grants.iter().map(|grant| &grant.group).collect();
         let before = self.leases.len();
         self.leases.retain(|group, lease| {
-            let epoch = GroupName::new(group).ok().and_then(|name| epochs.get(&vbucket_of(&name, vbuckets)));
+            let epoch = GroupName::new(group).ok().and_then(|name| epochs.get(&vbucket_of(&name)));
             // A deposed leader may not know the group.
             if asked_at < lease.until || epoch.is_none_or(|epoch| epoch.0 < lease.grant.epoch) {
                 return true;
@@ -228,12 +218,22 @@ mod tests {
     }
 
     #[test]
+    fn new_process_waits_for_the_stored_gates_of_each_vbucket() {
+        let (mut gates, vbuckets) = (Leases::<()>::default(), VBucketCount::new(2).unwrap());
+        let stored = |vbucket| StoredGates { vbuckets: vec![(VBucketId(vbucket), Epoch(1))], grants: Vec::new() };
+        (0..100).for_each(|leases| gates.handle_stored(Timestamp(1).plus(LEASE * leases), stored(0)));
+        assert!(!gates.has_heard_all(vbuckets));
+        gates.handle_stored(Timestamp(1).plus(LEASE * 100), stored(1));
+        assert!(gates.has_heard_all(vbuckets));
+    }
+
+    #[test]
     fn overdue_gate_ends_only_when_the_present_leader_lacks_its_group() {
         let (mut gates, now) = (Leases::<()>::default(), Timestamp(1));
         gates.handle_round(now, round(2, "k"), ROOM);
         let mut is_kept = |leases: u32, epoch: Option<u64>, grants: Vec<Grant>| {
             let vbuckets = Vec::from_iter(epoch.map(|epoch| (VBucketId(0), Epoch(epoch))));
-            gates.review(now.plus(LEASE * leases), &StoredGates { vbuckets, grants }, VBucketCount::new(1).unwrap());
+            gates.review(now.plus(LEASE * leases), &StoredGates { vbuckets, grants }, |_| VBucketId(0));
             !gates.leases.is_empty()
         };
         assert!(is_kept(0, Some(2), Vec::new()), "the gate is not overdue");

@@ -51,7 +51,9 @@ impl World {
         self.rounds(node).is_due = false;
         if self.rounds(node).leases.next_timeout().is_some_and(|next| next <= now) {
             let vbuckets = self.vbuckets;
-            self.stored_gates().iter().for_each(|stored| self.rounds(node).leases.review(now, stored, vbuckets));
+            self.stored_gates().iter().for_each(|stored| {
+                self.rounds(node).leases.review(now, stored, |name| broky_group::vbucket_of(name, vbuckets))
+            });
         }
         self.publish_gates(node);
         if self.rounds(node).awaits_gates {
@@ -103,7 +105,7 @@ impl World {
         self.publish_gates(node);
         let vbuckets = self.vbuckets;
         let shards = self.running_shards(node);
-        if shards.len() < usize::from(self.shards()) || !self.rounds(node).leases.has_heard_all(now, vbuckets) {
+        if shards.len() < usize::from(self.shards()) || !self.rounds(node).leases.has_heard_all(vbuckets) {
             return self.request_round(node);
         }
         self.rounds(node).awaits_gates = false;
