@@ -232,7 +232,7 @@ pub struct SyncedVBucket {
     /// The ends of the log at the latest steps of the retry window, newest first.
     #[prost(uint64, repeated, tag = "7")]
     pub marks: ::prost::alloc::vec::Vec<u64>,
-    /// More of the state follows, and the vbucket is still behind. `high_watermark` is not set.
+    /// More of the state follows, and the vbucket is still behind.
     #[prost(bool, tag = "8")]
     pub is_partial: bool,
 }
