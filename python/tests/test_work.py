@@ -140,7 +140,7 @@ def test_worker_creates_its_queue_again_in_a_new_cluster(client, broky_node, wor
     with work(lambda job: done.append(job.text), patterns=iter(["k"])):
         broky_node.process.kill()
         broky_node.process.wait()
-        broky_node.process = subprocess.Popen(broky_node.process.args, stderr=subprocess.DEVNULL)
+        broky_node.process = subprocess.Popen([*broky_node.process.args, "--data-dir", "none"], stderr=subprocess.DEVNULL)
         until(lambda: "joins again" in caplog.text and has_member(client))
         client.push("k", "x")
         until(lambda: done == ["x"])
