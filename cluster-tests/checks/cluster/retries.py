@@ -63,13 +63,13 @@ def check_rate(binary: str, minutes: float) -> str:
 
 
 def check_crowd(binary: str) -> str:
-    with Cluster(binary, has_data=True) as cluster:
+    with Cluster(binary, "--save-on-stop", has_data=True) as cluster:
         first, second, _ = cluster.nodes
         batches = 0
         while (status := push(first, "/v1/push", BATCH, str(batches))[0]) == 200:
             batches += 1
             assert batches < 10_000, "the producers have no limit"
-        assert status == 503, status
+        assert status == 429, status
         cluster.wait_for("the status names the cause", lambda: '"retries"' in first.page("/status"))
 
         def is_remembered(node: Node) -> bool:
