@@ -84,7 +84,8 @@ pub use record::{
     BacklogRecord, Gap, Mark, Progress, RecordError, Roster, TABLE_VERSION, Timeline, UNSETTLED_MAX, UnsettledRun,
 };
 pub use rounds::{
-    Answer, Demands, Gate, Grant, GroupShare, LEASE, Leases, Round, Sent, ShareRoom, StoredGates, Support, Versions,
+    Answer, Demands, Gate, Grant, GroupShare, LEASE, Leases, Round, RoundNumber, Sent, ShareRoom, StoredGates, Support,
+    Versions,
 };
 pub use schedule::{ZoneRules, Zones, weekday_warning};
 pub use stats::Stats;

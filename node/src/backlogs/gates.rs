@@ -20,13 +20,14 @@ impl Admin {
     /// Applies a coordinator's round. `None` when the workers do not run yet, or do not answer.
     pub(crate) async fn answer_round(&self, round: Round) -> Option<Answer> {
         let (room, shares) = ask(self.inboxes.get()?.first()?, ToWorker::GroupRoom).await?;
-        let limits = if shares.is_empty() { Vec::new() } else { self.ask_workers(ToWorker::LimitsInShares).await? };
         let mut answer = lock(&self.hub.leases).handle_round(self.hub.now(), round, room);
+        publish(self);
+        // A worker answers this question only after it has applied the gates.
+        let limits = self.ask_workers(ToWorker::LimitsInShares).await?;
         answer.shares = shares;
         answer.limits_in_shares = limits.into_iter().flatten().collect();
         answer.knows_jobs = self.hub.knows_jobs() == broky_group::Support::All;
         answer.knows_queues = self.hub.knows_queues() == broky_group::Support::All;
-        publish(self);
         Some(answer)
     }
 }

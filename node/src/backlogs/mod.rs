@@ -99,6 +99,7 @@ impl Hub {
 
     /// Call this before the workers start. A node saves its copies only in an upgraded cluster, so `has_saved` proves that.
     pub(crate) fn note_start(&self, map: &ClusterMap, has_saved: bool) {
+        self.demands().set_living(&map.nodes().filter_map(|(node, _)| map.alive(node)).collect::<Vec<_>>());
         if has_saved || map.nodes().count() == 1 {
             self.versions.send_modify(|versions| versions.jobs = Support::All);
         }
@@ -159,6 +160,7 @@ impl Hub {
     pub(crate) fn note_living(&self, map: &ClusterMap) -> Vec<Member> {
         let living: Vec<_> = map.nodes().filter_map(|(node, _)| map.alive(node)).collect();
         lock(&self.calm).handle_living(self.now(), living.clone());
+        self.demands().set_living(&living);
         living
     }
 

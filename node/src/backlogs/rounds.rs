@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use broky_group::{Answer, Sent, Versions};
 use broky_host::group::holds_copy;
@@ -18,7 +18,7 @@ use crate::admin::report::Question;
 use crate::task::{AbortOnDrop, spawn};
 use crate::worker::ToWorker;
 
-/// The shortest pause between two rounds to one node.
+/// The shortest pause between two rounds to one node, unless it lacks a new gate.
 const PAUSE: Duration = Duration::from_millis(8);
 /// The pause before the next round while admitted messages are under way.
 const DEBT_PAUSE: Duration = Duration::from_millis(50);
@@ -79,6 +79,7 @@ async fn exchange(admin: Arc<Admin>, member: Member, answered: mpsc::UnboundedSe
             let _ = wanted.changed().await;
             continue;
         }
+        let begun = Instant::now();
         let map = admin.control.map().borrow().clone();
         let nodes = map.nodes().filter(|(node, _)| map.alive(*node).is_some()).count();
         let (mut round, has_debt) = admin.hub.demands().round(admin.hub.now(), nodes);
@@ -86,19 +87,28 @@ async fn exchange(admin: Arc<Admin>, member: Member, answered: mpsc::UnboundedSe
             sent.shorten(me.incarnation, &mut round);
         }
         let Some(node) = map.node(member.node) else { return };
+        let number = round.number();
         let Some(answer) = admin.ask_node(node, &Question::Round(round)).await else {
             pause = (pause * 2).min(RETRY_MAX);
             tokio::time::sleep(pause).await;
             continue;
         };
         sent.handle_answer(&answer);
+        admin.hub.demands().note_answered(member, number);
         admin.hub.demands().handle_answer(member.node, &answer, |vbucket, node| holds_copy(&map, vbucket, node));
         if let Some(answered) = answered.take() {
             // The send fails only when the node stops.
             let _ = answered.send((member, answer));
         }
         pause = PAUSE;
-        tokio::time::sleep(PAUSE).await;
+        let _ = tokio::time::timeout(PAUSE, await_new_gate(&admin, member, begun.elapsed())).await;
         let _ = tokio::time::timeout(if has_debt { DEBT_PAUSE } else { RENEWAL }, wanted.changed()).await;
     }
+}
+
+/// Waits until a process lacks a gate, but at least as long as the latest round `took`. So rounds leave the thread half of its time.
+async fn await_new_gate(admin: &Admin, member: Member, took: Duration) {
+    tokio::time::sleep(took).await;
+    // The wait cannot fail, because the hub has the sender.
+    let _ = admin.hub.is_wanted.subscribe().wait_for(|_| admin.hub.demands().lacks_gate(member)).await;
 }

@@ -1,7 +1,7 @@
 //! Creates a group, updates it, or moves its position, on the request of a client or an operator.
 //!
 //! A change travels like the call of a member, so it reaches the coordinator from any node. The response follows when the
-//! change is committed.
+//! change is committed. An update also waits until each living node has the group's gate.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use super::running::Running;
 use super::seats::definition;
 use super::source::Source;
 use super::store::Batch;
-use crate::group::{Group, Seek};
+use crate::group::Seek;
 use crate::options::{Options, Start};
 
 /// A change fails when it takes longer.
@@ -48,13 +48,15 @@ enum Awaited {
     /// A seek into the past waits for the starts of the leaders' logs. This node does not know where a relayed vbucket starts.
     /// With a lower position, the group would drop saved messages that it cannot read again.
     Starts(Seek),
+    /// An update waits for the gates, before it waits for this batch.
+    Gates(Batch),
     /// The group has changed, and has dropped this many jobs. `note` is a text for the client.
     Commit { batch: Batch, note: String, dropped: u64 },
 }
 
 impl Awaited {
-    fn commit_of(group: &Group) -> Self {
-        Self::Commit { batch: Batch::next_of(group), note: String::new(), dropped: 0 }
+    fn commit_of(batch: Batch) -> Self {
+        Self::Commit { batch, note: String::new(), dropped: 0 }
     }
 }
 
@@ -69,24 +71,25 @@ impl Changes {
         change: Change,
     ) -> Result<(), Refusal> {
         check_access(cx, change.rights.as_ref(), running.group.options())?;
-        match change.kind {
+        let awaited = match change.kind {
             Kind::Create => {
                 running.group.options().check_same(&change.stated).map_err(|it| of_options(&cx.site.name, &it))?;
+                Awaited::commit_of(Batch::next_of(&running.group))
             }
             Kind::Update => {
                 let options = updated(cx, running.group.options(), &change)?;
                 update(cx, running, options)?;
+                Awaited::Gates(Batch::next_of(&running.group))
             }
             Kind::Delete => unreachable!("the slot deletes a group"),
             Kind::Seek { keeps_from } => {
                 let mut source = Source::default();
                 let start = if keeps_from.is_some() { Start::Earliest } else { Start::Live };
                 source.open_at(cx, running.group.options(), start);
-                self.0.insert(call, (since.plus(TIMEOUT), Awaited::Positions { source, keeps_from }));
-                return Ok(());
+                Awaited::Positions { source, keeps_from }
             }
-        }
-        self.0.insert(call, (since.plus(TIMEOUT), Awaited::commit_of(&running.group)));
+        };
+        self.0.insert(call, (since.plus(TIMEOUT), awaited));
         Ok(())
     }
 
@@ -99,7 +102,7 @@ impl Changes {
     ) {
         let found = self.0.iter_mut().find_map(|(call, (_, awaited))| match awaited {
             Awaited::Positions { source, keeps_from } if source.id() == Some(id) => Some((*call, *keeps_from, source)),
-            Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Commit { .. } => None,
+            Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Gates(_) | Awaited::Commit { .. } => None,
         });
         let Some((call, keeps_from, source)) = found else { return };
         source.close(cx);
@@ -133,9 +136,17 @@ impl Changes {
         self.advance(cx, call, next);
     }
 
-    /// Answers the changes that are committed, or late. Returns the next deadline.
-    pub(super) fn turn(&mut self, cx: &mut Context<'_>, group: &Group) -> Option<Timestamp> {
+    /// Answers the changes that are committed, or late. Returns the time of the next look.
+    pub(super) fn turn(&mut self, cx: &mut Context<'_>, running: &Running) -> Option<Timestamp> {
         let now = cx.now();
+        let group = &running.group;
+        for (_, awaited) in self.0.values_mut() {
+            if let Awaited::Gates(batch) = awaited
+                && running.share.has_gates(group)
+            {
+                *awaited = Awaited::commit_of(*batch);
+            }
+        }
         let is_committed =
             |awaited: &Awaited| matches!(awaited, Awaited::Commit { batch, .. } if batch.is_stored(group));
         for (call, (_, awaited)) in self.0.extract_if(.., |_, (until, awaited)| *until <= now || is_committed(awaited))
@@ -147,13 +158,16 @@ impl Changes {
                     cx.save_definition();
                     cx.out.extend([Action::Respond(call, frame::encode(&response)), Action::End(call, None)]);
                 }
-                Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Commit { .. } => {
+                Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Gates(_) | Awaited::Commit { .. } => {
                     let late = format!("the change is not committed after {TIMEOUT:?}, and may still take effect");
                     fail(cx, call, awaited, cx.refusal(ErrorCode::TimedOut, late));
                 }
             }
         }
-        self.0.values().map(|(deadline, _)| *deadline).min()
+        self.0
+            .values()
+            .map(|(until, awaited)| if let Awaited::Gates(_) = awaited { cx.next_poll() } else { *until })
+            .min()
     }
 
     pub(super) fn end(&mut self, cx: &mut Context<'_>, refusal: &Refusal) {

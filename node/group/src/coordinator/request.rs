@@ -153,6 +153,15 @@ impl Asked {
         matches!(self, Self::Join(Joining { rejoin: Some(_), .. }))
     }
 
+    /// Whether this request would create its group if there were none.
+    pub(super) fn may_create(&self) -> bool {
+        match self {
+            Self::Join(joining) => !joining.is_taker,
+            Self::Jobs(jobs) => jobs.stated.has_patterns() || jobs.stated.is_queue,
+            Self::Change(change) => change.kind == Kind::Create,
+        }
+    }
+
     /// Checks that the versions of the nodes allow this request for a group with `options`. `None` while that is unknown.
     ///
     /// A node of broky 0.2 checks the user's permission for the stated patterns only, and passes on any `rights` that the
@@ -202,13 +211,13 @@ impl Asked {
             Self::Join(joining) => (&joining.join.options, &joining.rights),
             Self::Jobs(jobs) => {
                 match if jobs.task.needs_queues() { cx.await_queues(since)? } else { cx.await_jobs(since)? } {
-                    Ok(()) if jobs.stated.has_patterns() || jobs.stated.is_queue => (&jobs.stated, &jobs.rights),
+                    Ok(()) if self.may_create() => (&jobs.stated, &jobs.rights),
                     Ok(()) => return Some(Err(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP))),
                     Err(refusal) => return Some(Err(refusal)),
                 }
             }
             Self::Change(change) => match change.check_versions(cx, since)? {
-                Ok(()) if change.kind == Kind::Create => (&change.stated, &change.rights),
+                Ok(()) if self.may_create() => (&change.stated, &change.rights),
                 Ok(()) => return Some(Err(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP))),
                 Err(refusal) => return Some(Err(refusal)),
             },

@@ -49,6 +49,8 @@ pub(super) struct Share {
     cure: String,
     /// The end of the history, as the demand has it.
     history_until: Option<i64>,
+    /// The number of the group's updates for which each living node has had its gate.
+    gated_updates: Option<u64>,
     /// The latest [`Action::Claim`].
     claimed_bytes: usize,
     /// The latest limit that the user's share has allowed. `None` outside shares.
@@ -151,8 +153,16 @@ impl Share {
         self.updates.is_some()
     }
 
+    /// Whether the nodes pin each new message that the group must get, as of the latest [`Share::room`].
+    pub(super) fn has_gates(&self, group: &Group) -> bool {
+        group.options().when_full() != WhenFull::Reject || self.gated_updates == Some(group.timeline().updates)
+    }
+
     /// The present limits of a group.
     pub(super) fn room(&mut self, cx: &mut Context<'_>, group: &Group, has_members: bool) -> Room {
+        if !self.has_gates(group) && cx.with_demands(|all, site| all.has_gates(&site.name)) {
+            self.gated_updates = self.updates;
+        }
         let elsewhere =
             self.updates.and_then(|_| cx.with_demands(|all, site| all.limit_bytes(&site.name, has_members)));
         let elsewhere = elsewhere.unwrap_or(usize::MAX);

@@ -123,6 +123,17 @@ impl Running {
         is_new && self.group.options().mode == Mode::Exclusive && !self.absences.is_empty()
     }
 
+    /// Whether a call must wait, because it would confirm a new group whose gate a node may lack.
+    ///
+    /// A group ends its history only when the nodes have its gate. So the next coordinator knows from the records whether to wait.
+    pub(super) fn awaits_gates(&self, asked: &Asked) -> bool {
+        let is_member = matches!(asked, Asked::Join(it) if self.group.membership().find(it.join.id).is_some());
+        asked.may_create()
+            && !is_member
+            && self.group.timeline().history_until().is_some()
+            && !self.share.has_gates(&self.group)
+    }
+
     pub(super) fn handle_request(&mut self, cx: &mut Context<'_>, call: CallId, request: Bytes) {
         if !self.absences.contains(call)
             && member::handle_request(cx, &mut self.group, &mut self.seats, call, request) == After::NodeStops
@@ -230,7 +241,7 @@ impl Running {
     }
 
     fn flush(&mut self, cx: &mut Context<'_>) {
-        if self.source.has_read_history() && self.group.end_history() {
+        if self.source.has_read_history() && self.share.has_gates(&self.group) && self.group.end_history() {
             cx.observe(Step::HistoryEnded, &self.group);
         }
         self.group.flush(cx.now(), &mut self.out);

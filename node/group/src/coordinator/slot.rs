@@ -15,7 +15,7 @@ use super::current::{Currency, Ends};
 use super::delete::{Asker, Deleting, Deletion, Removal};
 use super::request::{Asked, Kind, Waiting, check_access};
 use super::running::Running;
-use super::start::{Creation, Loading, Started};
+use super::start::{Creation, Loading, START_TIMEOUT, Started};
 use super::{Host, Settings, ShardView, member, room};
 use crate::group::EndedJobs;
 
@@ -248,6 +248,16 @@ fn run(
     }
     let mut is_new = std::mem::take(&mut running.is_new);
     for Waiting { call, since, mut asked, mut currency } in std::mem::take(waiting) {
+        if running.awaits_gates(&asked) {
+            running.is_new |= std::mem::take(&mut is_new);
+            if cx.now().since(since) < START_TIMEOUT {
+                waiting.push(Waiting { call, since, asked, currency });
+            } else {
+                let reason = "a node has not confirmed the new group; retry, and see `broky status`";
+                cx.out.push(Action::End(call, Some(cx.refusal(ErrorCode::NotReady, reason))));
+            }
+            continue;
+        }
         let creates_group = std::mem::take(&mut is_new);
         if let Asked::Join(joining) = &mut asked {
             if member::subscribe(&mut running.group, joining, creates_group) {
@@ -284,6 +294,6 @@ fn run(
         cx.out.extend(served.err().map(|refusal| Action::End(call, Some(refusal))));
     }
     let next = running.turn(cx);
-    let change = changes.turn(cx, &running.group);
+    let change = changes.turn(cx, running);
     change.into_iter().chain((!waiting.is_empty()).then(|| cx.next_poll())).fold(next, Timestamp::min)
 }

@@ -21,7 +21,7 @@ use crate::options::{Options, Start};
 use crate::record::BacklogRecord;
 
 /// The timeout for starting a group.
-const START_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits until the records of a group are readable, and then loads them in steps.
 pub(super) struct Loading {

@@ -11,11 +11,12 @@
 
 use std::collections::BTreeMap;
 
-use broky_proto::id::{Epoch, NodeId, UserId, VBucketId};
+use broky_proto::id::{Epoch, Member, NodeId, UserId, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_records::NodeRoom;
 use bytes::Bytes;
 
+use super::answered::{Answered, RoundNumber};
 use super::debt::Debt;
 use super::{Answer, Grant, LEASE, Round};
 use crate::options::{BACKLOG_BYTES_MIN, GroupName};
@@ -42,6 +43,8 @@ struct Demand {
     epoch: Epoch,
     vbucket: VBucketId,
     rejects: Option<Rejects>,
+    /// The first round with the present patterns of `rejects`.
+    gate_round: RoundNumber,
     backlog_bytes: usize,
     /// The coordinator's node, and the part of the backlog that only this node holds so far.
     unsaved: Option<(NodeId, usize)>,
@@ -74,6 +77,9 @@ pub struct Demands {
     rivals: BTreeMap<u64, usize>,
     /// The number of rounds so far.
     rounds: u64,
+    answered: Answered,
+    /// The highest [`Demand::gate_round`] so far.
+    gate_round: RoundNumber,
 }
 
 /// The size to which a backlog of `backlog_bytes` may grow at a node.
@@ -146,12 +152,34 @@ impl Demands {
         }
     }
 
+    /// Sets the processes that must get each gate.
+    pub fn set_living(&mut self, living: &[Member]) {
+        self.answered.set_living(living);
+    }
+
+    /// Notes that the shards of a process have the gates of a round.
+    pub fn note_answered(&mut self, member: Member, round: RoundNumber) {
+        self.answered.note(member, round);
+    }
+
+    /// Whether a caller may be waiting for the next round to this process.
+    #[must_use]
+    pub fn lacks_gate(&self, member: Member) -> bool {
+        self.answered.lacks(member, self.gate_round)
+    }
+
+    /// Whether each living process has the present gate of a group.
+    pub(crate) fn has_gates(&self, name: &GroupName) -> bool {
+        self.open.get(name).is_some_and(|it| it.rejects.is_some() && self.answered.all_have(it.gate_round))
+    }
+
     /// Lets a group take part in the rounds.
     pub(crate) fn open(&mut self, name: &GroupName, vbucket: VBucketId, epoch: Epoch) {
         let demand = Demand {
             epoch,
             vbucket,
             rejects: None,
+            gate_round: RoundNumber::default(),
             backlog_bytes: 0,
             unsaved: None,
             free_bytes: 0,
@@ -177,6 +205,10 @@ impl Demands {
             Some(_) => self.closed.remove(name),
             None => self.closed.insert(name.clone(), (demand.epoch, None)),
         };
+        if rejects.as_ref().is_some_and(|new| demand.rejects.as_ref().is_none_or(|old| old.patterns != new.patterns)) {
+            self.gate_round = RoundNumber(self.rounds + 1);
+            demand.gate_round = self.gate_round;
+        }
         demand.rejects = rejects;
         true
     }
@@ -245,6 +277,8 @@ impl Demands {
 
 #[cfg(test)]
 mod tests {
+    use broky_proto::id::Incarnation;
+
     use super::*;
     use crate::rounds::{Leases, ShareRoom};
 
@@ -337,6 +371,34 @@ mod tests {
             demands.handle_answer(NodeId(1), &answer, |_, _| true);
             assert_eq!(demands.divide_share(&name, is_rival, 900), expected, "{name}");
         }
+    }
+
+    #[test]
+    fn new_patterns_count_only_when_each_living_process_has_answered_a_round_with_them() {
+        let mut demands = Demands::default();
+        let name = GroupName::new("g").unwrap();
+        let [a, b, c] = [1, 2, 3].map(|node| Member { node: NodeId(node), incarnation: Incarnation(1) });
+        demands.set_living(&[a, b, c]);
+        demands.open(&name, VBucketId(0), Epoch(1));
+        let rejects = |pattern: &'static str, cure: &str| Rejects {
+            patterns: vec![pattern.into()],
+            key_partitions: Vec::new(),
+            message_bytes_max: 1,
+            cure: cure.into(),
+            history_until: None,
+        };
+        let earlier = demands.round(Timestamp(1), 3).0.number();
+        demands.set_rejects(&name, Some(rejects("k", "")));
+        let later = demands.round(Timestamp(1), 3).0.number();
+        demands.note_answered(a, later);
+        demands.note_answered(b, earlier);
+        demands.set_living(&[a, b]);
+        assert!(!demands.has_gates(&name) && demands.lacks_gate(b) && !demands.lacks_gate(a));
+        demands.note_answered(b, later);
+        demands.set_rejects(&name, Some(rejects("k", "wait")));
+        assert!(demands.has_gates(&name));
+        demands.set_rejects(&name, Some(rejects("other", "wait")));
+        assert!(!demands.has_gates(&name));
     }
 
     #[test]

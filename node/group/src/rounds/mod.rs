@@ -4,6 +4,7 @@
 //! a coordinator keeps the [`Demands`] of its groups, and sends a [`Round`] to each living node, itself included. That node
 //! renews its [`Leases`], and returns an [`Answer`].
 
+mod answered;
 mod changes;
 mod debt;
 mod demand;
@@ -17,6 +18,7 @@ use broky_proto::id::{Epoch, VBucketId};
 use broky_records::NodeRoom;
 use serde::{Deserialize, Serialize};
 
+pub use self::answered::RoundNumber;
 pub use self::changes::Sent;
 use self::changes::Series;
 pub use self::demand::Demands;
@@ -39,6 +41,14 @@ pub struct Round {
     /// Nodes before 0.7.0 neither send nor read this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     series: Option<Series>,
+}
+
+impl Round {
+    /// The number for [`Demands::note_answered`].
+    #[must_use]
+    pub fn number(&self) -> RoundNumber {
+        RoundNumber(self.number)
+    }
 }
 
 /// The allowance of one group with `reject`.

@@ -186,9 +186,9 @@ impl Checks {
         self.offsets.are_records(vbucket, from, to)
     }
 
-    /// Notes that the leader of the vbuckets with `is_led` has sent a round of its groups.
-    pub(super) fn note_round(&mut self, is_led: impl Fn(VBucketId) -> bool) {
-        self.groups.note_round(&self.offsets, is_led);
+    /// Notes that the present coordinator of a group has confirmed a join.
+    pub(super) fn note_confirmed(&mut self, group: usize) {
+        self.groups.note_confirmed(group, &self.offsets);
     }
 
     /// Whether a message at an offset in `from..to` matches the reader's filter.

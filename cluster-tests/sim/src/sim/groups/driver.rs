@@ -95,6 +95,7 @@ impl World {
 
     pub(in crate::sim) fn follow_map_with_groups(&mut self, at: WorkerId) {
         if self.options.has_records() {
+            self.note_living(at.node);
             self.tell(at, Coordinator::handle_map);
         }
     }

@@ -114,6 +114,9 @@ impl Observer<'_> {
             Step::Joined(member, held) => {
                 facts.note_joined(number, self.time, member);
                 view.join(self.now, member, held, group, |held| facts.may_be_dead(number, held.vbucket, held.offset));
+                if self.map.vbucket(self.specs[number].vbucket).is_some_and(|it| it.epoch == group.epoch()) {
+                    self.checks.note_confirmed(number);
+                }
             }
             Step::Left(member, begun) => view.leave(member, begun),
             Step::Settled(from, kind, vbucket, offset) => {

@@ -69,17 +69,24 @@ impl World {
             let (mut round, _) = self.rounds(node).demands.round(now, members.len());
             let me = self.worker(WorkerId { node, shard: 0 }).shard.config().me;
             self.rounds(node).sent.entry(*member).or_default().shorten(me.incarnation, &mut round);
+            let number = round.number();
             let answer = self.answer_round(*to, round);
+            self.rounds(node).demands.note_answered(*member, number);
             self.rounds(node).sent.entry(*member).or_default().handle_answer(&answer);
             let process = self.nodes[node].process.as_mut().unwrap();
             let holds_copy = |vbucket, node| holds_copy(&process.map, vbucket, node);
             process.rounds_of_groups.demands.handle_answer(member.node, &answer, holds_copy);
         }
-        let process = self.nodes[node].process.as_ref().unwrap();
-        self.checks.note_round(|id| process.map.vbucket(id).is_some_and(|it| it.leader == Some(process.member)));
         if !self.rounds(node).demands.is_empty() || self.rounds(node).leases.next_timeout().is_some() {
             self.request_round(node);
         }
+    }
+
+    /// Tells the demands of a node which processes live, by that node's own map.
+    pub(in crate::sim) fn note_living(&mut self, node: usize) {
+        let process = self.nodes[node].process.as_mut().unwrap();
+        let living: Vec<_> = process.map.nodes().filter_map(|(id, _)| process.map.alive(id)).collect();
+        process.rounds_of_groups.demands.set_living(&living);
     }
 
     /// Keeps a new process from evicting until it has the gates of the stored groups.
