@@ -12,6 +12,14 @@ use broky_shell::say;
 
 use crate::args::{Args, Command, TlsArgs};
 
+/// The variable with a token that opens the admin port of each node that has the same variable.
+pub(crate) const ADMIN_TOKEN: &str = "BROKY_ADMIN_TOKEN";
+
+pub(crate) fn admin_token() -> Option<String> {
+    let variable = std::env::var(ADMIN_TOKEN).ok()?;
+    Some(token_in(&variable).to_owned()).filter(|token| !token.is_empty())
+}
+
 /// Loads the certificates and the token for subcommands that act as a client. `serve` loads the node's certificates
 /// separately.
 pub(crate) fn prepare(args: &Args) -> anyhow::Result<()> {
@@ -28,13 +36,14 @@ pub(crate) fn prepare(args: &Args) -> anyhow::Result<()> {
         return Ok(());
     }
     let TlsArgs { tls_ca, tls_cert, tls_key, token_file } = &args.tls;
-    let variable = std::env::var("BROKY_TOKEN").unwrap_or_default();
+    let name = if is_for_admin_port(&args.command) && admin_token().is_some() { ADMIN_TOKEN } else { "BROKY_TOKEN" };
+    let variable = std::env::var(name).unwrap_or_default();
     let token = match (token_file, token_in(&variable)) {
         (Some(file), _) => Some(Token::File(open_token_file(file)?)),
         (None, "") => None,
         (None, text) => Some(Token::Fixed(text.to_owned())),
     };
-    token.map(use_token).transpose().context("BROKY_TOKEN").or_exit(CONFIG)?;
+    token.map(use_token).transpose().context(name).or_exit(CONFIG)?;
     let tls = match (tls_ca, tls_cert, tls_key) {
         (None, None, None) => {
             use_files_of_node(&args.command);

@@ -40,6 +40,10 @@ MIB = 1 << 20
 # Flags for a small node in the shape that users run.
 FOUR_WORKERS = ("--workers", "4", "--memory", "64MiB")
 THROW_AWAY = {"BROKY_DATA_DIR": "none", "BROKY_SAVE_ON_STOP": "false", "BROKY_FOUND_AT_ONCE": "true"}
+# With this variable, the admin port of a node with users admits `get`, `Cluster.output` and `Cluster.create_group`.
+ADMIN_VARIABLE = {"BROKY_ADMIN_TOKEN": "the-admin-token-of-the-checks"}
+AS_ADMIN = {"authorization": f"Bearer {ADMIN_VARIABLE['BROKY_ADMIN_TOKEN']}"}
+ADMIN_ADDRESSES: set[str] = set()
 STALL_SECONDS = 0.5
 PORTS = range(8000, 10_000)
 # Byte N of this file is the lock of port N. The path ignores TMPDIR, because all scripts of a machine must share the file.
@@ -71,8 +75,9 @@ def wait_for_value(what: str, find: Callable[[], Any], seconds: float = 60) -> A
 
 def get(address: str, path: str, seconds: float = 5) -> str | None:
     """The body of a page. None when the server does not answer, or answers with an error."""
+    headers = AS_ADMIN if address in ADMIN_ADDRESSES else {}
     try:
-        with WITHOUT_PROXY.open(f"http://{address}{path}", timeout=seconds) as answer:
+        with WITHOUT_PROXY.open(urllib.request.Request(f"http://{address}{path}", headers=headers), timeout=seconds) as answer:
             return str(answer.read().decode())
     except (OSError, HTTPException):
         return None
@@ -163,6 +168,7 @@ class Ports:
             for port in ports:
                 fcntl.lockf(self.file, fcntl.LOCK_UN, 1, port)
                 self.claimed.remove(port)
+                ADMIN_ADDRESSES.discard(f"127.0.0.1:{port}")
 
 
 class Children:
@@ -379,7 +385,8 @@ class Node(Server):
     def start(self, **options: Any) -> None:
         listen = ["--listen", self.address, "--peer-listen", self.peer, "--admin-listen", self.admin_listen]
         self.command = [self.binary, "serve", "--name", self.name, *listen, *self.flags]
-        options["env"] = {**options.get("env", os.environ), **throw_away_variables(self.binary)}
+        options["env"] = {**options.get("env", os.environ), **throw_away_variables(self.binary), **ADMIN_VARIABLE}
+        ADMIN_ADDRESSES.add(self.admin)
         super().start(**options)
 
     def get(self, path: str, seconds: float = 5) -> str | None:
@@ -479,7 +486,7 @@ class Cluster(Processes):
     def output(self, *command: str | Path, data: bytes = b"", code: int = 0) -> str:
         """Runs a `broky` command, which must end with this code. Returns its stdout and its stderr."""
         done = subprocess.run([self.binary, *command], input=data, capture_output=True, check=False, timeout=180,
-                              env={**os.environ, "BROKY_SERVER": ",".join(self.clients)})
+                              env={**os.environ, **ADMIN_VARIABLE, "BROKY_SERVER": ",".join(self.clients)})
         assert done.returncode == code, f"{command}: exit code {done.returncode}: {done.stderr.decode()}"
         return (done.stdout + done.stderr).decode()
 
@@ -523,7 +530,7 @@ class Cluster(Processes):
         body = json.dumps({"patterns": [pattern], "options": options}).encode()
 
         def is_created() -> bool:
-            status, reason = request(self.admins[0], "POST", f"/groups/{name}/create", body, 20, content_type="application/json")
+            status, reason = request(self.admins[0], "POST", f"/groups/{name}/create", body, 20, content_type="application/json", **AS_ADMIN)
             if status >= 300:
                 assert status == 503 or b"to be upgraded" in reason, f"group {name} is not created: {status} {reason!r}"
                 print(f"group {name} is not created yet: {reason.decode().strip()}", flush=True)

@@ -13,7 +13,7 @@ async fn each_port_logs_a_deletion_once_with_its_user() {
     let access = files.file("access.toml");
     let (token, line) = new_token();
     let rights = "push = ['*']\nsubscribe = ['*']\ngroups = ['*']\n";
-    replace(&access, format!("[anonymous]\n{rights}[users.intern]\n{line}\n{rights}"));
+    replace(&access, format!("[anonymous]\n{rights}[users.intern]\n{line}\nadmin = true"));
     let node = ServedNode::start_with(&["--access", &access]);
     let post = |address: &str, path: &str| {
         http(address, &format!("POST {path} HTTP/1.0\r\nauthorization: Bearer {token}\r\ncontent-length: 0\r\n\r\n"))

@@ -6,7 +6,7 @@ use crate::admin::http;
 use crate::cluster::Cluster;
 use crate::node::ServedNode;
 use crate::process::{Process, command, until};
-use crate::tls::{Folder, new_token};
+use crate::tls::Folder;
 
 const OWN_HOST: &str = "host: localhost\r\n";
 
@@ -103,19 +103,8 @@ fn wrong_parameters_and_foreign_pages_are_rejected() {
 }
 
 #[test]
-fn viewer_on_loopback_needs_the_permission_to_subscribe() {
+fn viewer_on_loopback_needs_an_identity_at_a_node_with_tls() {
     let folder = Folder::new();
-    let (token, line) = new_token();
-    let file = folder.file("access.toml");
-    std::fs::write(&file, format!("[users.viewer]\n{line}subscribe = [\"orders.*\"]\n")).unwrap();
-    let node = ServedNode::start_with(&["--access", &file]);
-    let viewer = format!("{OWN_HOST}authorization: Bearer {token}\r\n");
-    assert_eq!(ask(&node.admin, "pattern=orders.*", OWN_HOST).0, 401);
-    assert_eq!(ask(&node.admin, "pattern=orders.*", &viewer).0, 200);
-    for query in ["pattern=*", "pattern=secret&from=retained", "pattern=!system/group/*&from=retained"] {
-        assert_eq!(ask(&node.admin, query, &viewer).0, 403, "{query}");
-    }
-    node.stop();
     let node = folder.serve(&[]);
     assert_eq!(ask(&node.admin, "pattern=*", OWN_HOST).0, 401, "with TLS, clients need a certificate");
     node.stop();

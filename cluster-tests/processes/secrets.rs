@@ -4,7 +4,7 @@
 use std::fs;
 use std::process::Command;
 
-use crate::admin::http;
+use crate::admin::{ADMIN_TOKEN, http};
 use crate::folder::replace;
 use crate::node::{ServedNode, free, lone_node, serve};
 use crate::process::{Ended, Process, Signal, until};
@@ -115,9 +115,12 @@ impl Shown {
 
     fn keep_pages(&mut self, node: &ServedNode, token: &str) {
         for page in PAGES {
-            let answer = http(&node.admin, &format!("GET {page} HTTP/1.0\r\nauthorization: Bearer {token}\r\n\r\n"));
-            assert!(!answer.is_empty() && !answer.contains(" 404 "), "{page}: {answer}");
-            self.0.push((page.to_owned(), answer));
+            for token in [token, ADMIN_TOKEN] {
+                let answer =
+                    http(&node.admin, &format!("GET {page} HTTP/1.0\r\nauthorization: Bearer {token}\r\n\r\n"));
+                assert!(!answer.is_empty() && !answer.contains(" 404 "), "{page}: {answer}");
+                self.0.push((page.to_owned(), answer));
+            }
         }
     }
 }

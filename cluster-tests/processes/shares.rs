@@ -2,12 +2,12 @@
 
 use broky_cluster_tests::launch::NodeSpec;
 
-use crate::admin::{get, metric, report, until_metric};
+use crate::admin::{ADMIN_TOKEN, get, metric, report, until_metric};
 use crate::backups::new_file;
 use crate::cluster::Cluster;
 use crate::folder::{folder, replace};
 use crate::node::{ServedNode, lone_node, refused_node};
-use crate::process::{Ended, run, until};
+use crate::process::{Ended, Process, command, run, until};
 use crate::tls::{Folder, assert_says};
 
 const USED: &str = r#"broky_share_bytes{user="shop"} "#;
@@ -92,7 +92,8 @@ fn full_share_stays_full_after_the_death_of_its_coordinator() {
     }
     assert!(cluster.nodes.iter().all(|it| used(it) <= 1_048_576.0));
     enqueue(node, "games", 1).with_code(0);
-    node.groups(&["delete", "shop.mail"]).with_code(0);
+    let mut delete = command(&["groups", "delete", "shop.mail", "--admin", &node.admin]);
+    Process::start(delete.env("BROKY_ADMIN_TOKEN", ADMIN_TOKEN)).wait().with_code(0);
     until("the room is free again", || cluster.nodes.iter().all(|it| used(it) < 202_000.0).then_some(()));
     retain(node, "shop.more", &[]).with_code(0);
 }

@@ -43,6 +43,7 @@ mod zones;
 
 pub use crate::access::{Access, AccessError};
 pub use admin::json;
+pub use admin::token::LocalToken;
 pub use broky_control::{AuditEvent, AuditRecord, End};
 pub use config::{NodeConfig, StartError};
 pub use gateway::{Origin, OriginError, message_of_json};

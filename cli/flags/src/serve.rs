@@ -57,6 +57,7 @@ pub struct ServeArgs {
     #[arg(long, env = "BROKY_TLS", value_name = "DIR", value_parser = path())]
     pub tls: Option<PathBuf>,
     /// The file with the users and their permissions, the same on all nodes. The node reads it again when it changes.
+    /// The admin port then needs an admin, the token in the data directory, or the one in the variable BROKY_ADMIN_TOKEN.
     /// Default: every client with a certificate may do everything.
     #[arg(long, env = "BROKY_ACCESS", value_name = "FILE", value_parser = path())]
     pub access: Option<PathBuf>,

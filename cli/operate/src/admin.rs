@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use broky_net::tls::{Alert, ClientTls, Stream, is_without_tls};
+use broky_node::LocalToken;
 use broky_shell::connect::{tls, token};
 use broky_shell::runtime::block_on;
 use bytes::Bytes;
@@ -60,13 +61,30 @@ pub(crate) fn post_json(address: &str, path: &str, body: &str) -> anyhow::Result
 
 /// Sends one request, and blocks until the answer is read. Do not call it on a thread that runs asynchronous tasks.
 ///
-/// An admin port on a loopback address uses no TLS. So when a loopback address answers without TLS, this function
+/// A node with an access file refuses a local caller without an identity, and names the file with its token. This function then
+/// retries with that token.
+fn ask(address: &str, method: &Method, path: &str, body: &str, timeout: Duration) -> anyhow::Result<Answer> {
+    let answer = ask_with(None, address, method, path, body, timeout)?;
+    match (answer.status == 401).then(|| LocalToken::named_in(&answer.body)).flatten() {
+        Some(token) => ask_with(Some(&token), address, method, path, body, timeout),
+        None => Ok(answer),
+    }
+}
+
+/// An admin port on a loopback address may have no TLS. So when a loopback address answers without TLS, this function
 /// retries in plain text.
 ///
 /// To keep web pages out, a node rejects host names that it does not know, such as an alias in DNS. This function then
 /// retries with a name that every node accepts. The first attempt has the real name, because proxies route by it.
-fn ask(address: &str, method: &Method, path: &str, body: &str, timeout: Duration) -> anyhow::Result<Answer> {
-    let attempt = |tls, host| exchange(address, tls, request(host, method, path, body)?, timeout);
+fn ask_with(
+    local: Option<&LocalToken>,
+    address: &str,
+    method: &Method,
+    path: &str,
+    body: &str,
+    timeout: Duration,
+) -> anyhow::Result<Answer> {
+    let attempt = |tls, host| exchange(address, tls, local, request(host, method, path, body)?, timeout);
     let as_host = |host| match attempt(tls(), host) {
         Err(error) if tls().is_some() && error.downcast_ref().is_some_and(is_without_tls) && is_local(address) => {
             attempt(None, host)
@@ -114,17 +132,28 @@ fn request(host: &str, method: &Method, path: &str, body: &str) -> anyhow::Resul
 fn exchange(
     address: &str,
     tls: Option<&ClientTls>,
+    local: Option<&LocalToken>,
     request: Request<Full<Bytes>>,
     timeout: Duration,
 ) -> anyhow::Result<Answer> {
     block_on(async {
-        let answer = tokio::time::timeout(timeout, send(address, tls, request)).await;
+        let answer = tokio::time::timeout(timeout, send(address, tls, local, request)).await;
         answer.map_err(|_| anyhow!("no answer within {timeout:?}"))?
     })
 }
 
-async fn send(address: &str, tls: Option<&ClientTls>, request: Request<Full<Bytes>>) -> anyhow::Result<Answer> {
+async fn send(
+    address: &str,
+    tls: Option<&ClientTls>,
+    local: Option<&LocalToken>,
+    mut request: Request<Full<Bytes>>,
+) -> anyhow::Result<Answer> {
     let socket = TcpStream::connect(address).await?;
+    if let Some(local) = local
+        && let Some(token) = local.for_connection(socket.local_addr()?.ip(), socket.peer_addr()?)
+    {
+        request.headers_mut().insert(header::AUTHORIZATION, format!("Bearer {token}").try_into()?);
+    }
     let stream = match tls {
         Some(tls) => tls.connect_admin(address, socket).await.context(TLS_FAILED)?,
         None => Stream::Plain(socket),

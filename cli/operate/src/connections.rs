@@ -90,7 +90,7 @@ pub(crate) fn show_pushers(report: &LoadReport, width: usize) -> String {
         [("user", Align::Left, |it| short(&it.user)), messages, bytes, ("busiest key", Align::Left, show_key)];
     let users: [Column<Usage>; 3] = [("busiest user", Align::Left, |it| short(&it.user)), messages, bytes];
     let tables = [top_table(&keys, &report.keys, width), top_table(&users, &report.users, width)];
-    let hidden = report.hides_keys.then(|| "keys are hidden: give the token of an admin".to_owned());
+    let hidden = report.hides_keys.then(|| "keys are hidden: this node has only local clients".to_owned());
     let notes = [hidden, note_silent(report)].map(|note| Some(printable(note?) + "\n"));
     tables.into_iter().chain(notes).flatten().map(|part| part + "\n").collect()
 }

@@ -26,12 +26,15 @@ use tokio::sync::Notify;
 use tokio::time::Interval;
 
 use crate::args::TlsArgs;
+use crate::identity::{ADMIN_TOKEN, admin_token};
 
 /// The target of this module's log lines. Users see it in the log and select it with `--log`, so it names the command
 /// instead of this crate.
 const LOG_TARGET: &str = "broky::serve";
 /// Maximum length of a node's name and of its address in the cluster's state.
 const NAME_BYTES_MAX: usize = 255;
+/// A shorter admin token could be guessed.
+const ADMIN_TOKEN_BYTES_MIN: usize = 16;
 /// The node logs its limit of open files when that is lower than this.
 const FILES_LOW: usize = 4096;
 /// That line is a warning when the limit allows fewer client connections than this.
@@ -57,6 +60,13 @@ pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
     let save_to = config.data_dir.clone().filter(|_| config.saves_on_stop);
     if let Some(file) = &args.access {
         config.access = Arc::new(Access::new(file.clone()).context("--access").or_exit(CONFIG)?);
+        match admin_token() {
+            Some(token) if token.len() < ADMIN_TOKEN_BYTES_MIN => {
+                return Err(fail(CONFIG, format!("{ADMIN_TOKEN} is too short: use the first line of `broky token`")));
+            }
+            Some(token) => config.access.add_admin_token(&token),
+            None => {}
+        }
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let is_exposed = |(_, address): &(_, SocketAddr)| config.tls.is_none() && !address.ip().is_loopback();

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import signal
 import subprocess
 from contextlib import suppress
@@ -66,8 +65,8 @@ def flood(binary: str) -> str:
         cluster.wait_for("the name is escaped", lambda: SHOWN in cluster.output("connections", "--user", "shop", "--admin", first.admin))
         assert all("telemetry" not in node.page("/metrics") for node in cluster.nodes)
         for headers in ({}, {"authorization": f"Bearer {shop}"}, {"authorization": "Bearer wrong"}):
-            text = ask(public, "GET", "/connections", **headers)[1]
-            assert json.loads(text)["hides_keys"] and "telemetry" not in text and "cart/" not in text, text
+            status, text = ask(public, "GET", "/connections", **headers)
+            assert status in (401, 403), text
         cluster.wait_for("an admin sees keys", lambda: "telemetry" in ask(public, "GET", "/connections", authorization=f"Bearer {ops}")[1])
         last.send_signal(signal.SIGSTOP)
         cluster.wait_for("the report names the silent node", lambda: first.report("/connections")["silent"] == [last.name])

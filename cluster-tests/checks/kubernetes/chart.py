@@ -41,6 +41,7 @@ ACCEPTED = {
     "resources.limits.memory=8Gi": ["value: 7168MiB"],
     "resources.limits.memory=256Mi": ["value: 176MiB"],
     "env.BROKY_MEMORY=100MiB,env.BROKY_ZONE=a": ['value: "100MiB"', 'value: "a"'],
+    "access.secret=users": ["kind: Secret", "secretKeyRef: {name: broky-admin, key: token}", "key: token, optional: true}"],
     "mqtt.enabled=true": ["{name: mqtt, port: 1883, targetPort: clients}"],
     "mqtt.enabled=true,mqtt.port=null": ["{name: mqtt, port: 1883,"],
     "mqtt.enabled=true,mqtt.port=8883": ["{name: mqtt, port: 8883,"],

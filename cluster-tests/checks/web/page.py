@@ -292,23 +292,21 @@ def check_deaths(cluster: Cluster, page: Page) -> None:
 
 
 def check_token(binary: str, page: Page) -> None:
-    """With an access file, the page asks for a token, and shows only the messages that its user may read."""
+    """With an access file, the page asks for an admin's token, also on loopback and without TLS."""
     token, viewer = new_user(binary, "viewer", 'subscribe = ["orders.*"]')
+    admin, ops = new_user(binary, "ops", "admin = true")
     cluster = Cluster(binary, "--memory", "32MiB", size=1)
-    cluster.use_access(f'[anonymous]\npush = ["*"]\n{viewer}')
+    cluster.use_access(f'[anonymous]\npush = ["*"]\n{viewer}{ops}')
     with cluster:
         cluster.push(b"an order\n", "orders.new")
         page.url = f"http://{cluster.admins[0]}/"
         page.open("#/messages?pattern=orders.*")
-        page.expect("may not subscribe", "Token")
+        page.expect("Log in with the token of an admin", within="#verdict")
         page.log_in(token)
-        page.expect("an order")
-        page.search("*")
-        page.expect("viewer may not subscribe")
+        page.expect("viewer is no admin", within="#verdict")
         assert "an order" not in page.browser.text()
-        cluster.create_group("all", "*")
-        page.browser.evaluate("location.hash = '#/jobs?group=all'")
-        page.expect("may not", within="#jobs-note")
+        page.log_in(admin)
+        page.expect("an order")
 
 
 def check_login(binary: str, page: Page) -> None:
@@ -318,7 +316,7 @@ def check_login(binary: str, page: Page) -> None:
     cluster = Cluster(binary, "--memory", "32MiB", size=1)
     cluster.use_access(admin_table + user_table)
     node, certificates = cluster.nodes[0], cluster.use_tls()
-    # An admin port on loopback has no TLS.
+    # An admin port on loopback does not require TLS.
     node.admin_listen = f"0.0.0.0:{port_of(node.admin)}"
     ready = [binary, "status", "--ready", "--admin", node.admin, "--tls-ca", f"{certificates}/ca.pem"]
     node.probe = lambda: subprocess.run(ready, check=False, capture_output=True).returncode == 0

@@ -8,7 +8,7 @@ use broky_client::Client;
 use serde_json::Value;
 
 use super::{NodeSpec, VBUCKETS, free_address};
-use crate::program::admin::{is_ok, report};
+use crate::program::admin::{ADMIN_TOKEN, is_ok, report};
 use crate::program::lines::sorted_lines;
 use crate::program::process::{DEADLINE, Ended, Process, Signal, command, command_after, run, until};
 
@@ -45,6 +45,7 @@ pub fn serve(spec: &NodeSpec) -> Command {
     let has_memory = arguments.iter().any(|argument| argument == "--memory");
     let mut serve = command(&[]);
     serve.env("BROKY_WORKERS", if has_memory { "1" } else { "4" }).args(arguments);
+    serve.env("BROKY_ADMIN_TOKEN", ADMIN_TOKEN);
     serve
 }
 

@@ -9,6 +9,9 @@ use serde_json::Value;
 
 use super::process::{DEADLINE, run, until};
 
+/// The `BROKY_ADMIN_TOKEN` of each node. [`is_ok`] and [`report`] send it, so they also work with an access file.
+pub const ADMIN_TOKEN: &str = "the-admin-token-of-the-tests";
+
 /// Sends a whole request, and returns the answer with its head. Empty when nothing listens at the address.
 pub fn http(address: impl ToSocketAddrs, request: &str) -> String {
     let Ok(mut stream) = TcpStream::connect(address) else { return String::new() };
@@ -26,7 +29,11 @@ pub fn get(address: impl ToSocketAddrs, path: &str) -> String {
 
 /// Whether a GET request has the status 200.
 pub fn is_ok(admin: impl ToSocketAddrs, path: &str) -> bool {
-    has_status_200(&get(admin, path))
+    has_status_200(&get_as_admin(admin, path))
+}
+
+fn get_as_admin(admin: impl ToSocketAddrs, path: &str) -> String {
+    http(admin, &format!("GET {path} HTTP/1.0\r\nauthorization: Bearer {ADMIN_TOKEN}\r\n\r\n"))
 }
 
 fn has_status_200(answer: &str) -> bool {
@@ -35,7 +42,7 @@ fn has_status_200(answer: &str) -> bool {
 
 /// Requests a page in JSON. `None` when the node does not answer with JSON.
 pub fn report(admin: impl ToSocketAddrs, path: &str) -> Option<Value> {
-    serde_json::from_str(get(admin, path).split_once("\r\n\r\n")?.1).ok()
+    serde_json::from_str(get_as_admin(admin, path).split_once("\r\n\r\n")?.1).ok()
 }
 
 /// Waits until `/readyz` has the status 200.

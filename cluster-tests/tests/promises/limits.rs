@@ -31,7 +31,7 @@ impl Guarded {
     /// Opens a connection, and makes a call for a user.
     async fn connect(&self, user: &str) -> (Connection, Verdict) {
         let mut connection = Connection::open(self.node.address()).await;
-        let verdict = attempt(&mut connection, "Topology", Some(user)).await;
+        let verdict = attempt(&mut connection, user).await;
         (connection, verdict)
     }
 
@@ -53,10 +53,10 @@ async fn further_connection_is_refused_until_another_one_closes() {
     let end = begin(&mut second, "PushStream", Some("feed")).await.end().await;
     end.assert_refused(ErrorCode::Overloaded, "feed has 1 connections to this node, which is the limit");
     assert_eq!(guarded.connect("other").await.1, Allowed, "another user has no limit");
-    assert_eq!(attempt(&mut first, "Topology", Some("feed")).await, Allowed, "the first connection still works");
+    assert_eq!(attempt(&mut first, "feed").await, Allowed, "the first connection still works");
 
     drop(first);
-    let again = async || attempt(&mut second, "Topology", Some("feed")).await;
+    let again = async || attempt(&mut second, "feed").await;
     until("the closed connection frees its place", again, |verdict| *verdict == Allowed).await;
     drop(second);
 

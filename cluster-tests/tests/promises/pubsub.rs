@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use broky_cluster_tests::http::{EventStream, call, get};
+use broky_cluster_tests::http::{EventStream, call};
 use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::wait::in_time;
 use broky_node::Access;
@@ -241,6 +241,7 @@ async fn subjects_of_signed_tokens_have_their_own_retry_keys_and_names() {
     std::fs::write(folder.join("secret"), "s".repeat(32)).unwrap();
     std::fs::write(folder.join("access.toml"), "[signed.services]\nsecret_file = 'secret'\npush = ['orders']").unwrap();
     let access = Arc::new(Access::new(folder.join("access.toml")).unwrap());
+    access.add_admin_token("ops");
     let node = TestNode::start_with(1, |config| config.access = access);
     let mut clients = Vec::new();
     for token in SIGNED_TOKENS {
@@ -250,7 +251,8 @@ async fn subjects_of_signed_tokens_have_their_own_retry_keys_and_names() {
         clients.push(client);
     }
     let users = async |query: &str| {
-        let report = get(node.admin(), &format!("/connections{query}")).await.json();
+        let report =
+            call(node.admin(), &format!("GET /connections{query}"), "authorization: Bearer ops\r\n", "").await.json();
         BTreeSet::from_iter(report["connections"].as_array().unwrap().iter().map(|it| it["user"].to_string()))
     };
     assert_eq!(users("?user=billing").await, [r#""billing of signed.services""#.to_owned()].into());

@@ -17,4 +17,4 @@ pub use axum::body::Body;
 pub use self::answer::Answer;
 pub use self::connection::serve_connection;
 pub use self::router::{Call, Kind, Route};
-pub use self::server::{Guard, serve};
+pub use self::server::{Caller, Guard, Tls, serve};

@@ -46,22 +46,36 @@ const HEAD_BYTES: usize = 4 << 10;
 
 /// Decides which requests reach their routes.
 pub trait Guard: Send + Sync {
-    /// Checks a request. `certificate` is the name in the client's certificate. Unless the request `is_open`, its client must
-    /// be an admin user.
-    fn admit<'a>(
-        &'a self,
-        head: &'a Parts,
-        certificate: Option<&'a str>,
-        is_open: bool,
-    ) -> BoxFuture<'a, Result<(), Answer>>;
+    /// Checks a request. One that `is_open` needs no identity.
+    fn admit<'a>(&'a self, head: &'a Parts, caller: &'a Caller, is_open: bool) -> BoxFuture<'a, Result<(), Answer>>;
+}
+
+/// The facts that a connection has about its client.
+#[derive(Clone)]
+pub struct Caller {
+    /// The name in the client's certificate.
+    pub certificate: Option<String>,
+    /// Whether that is the certificate of a node.
+    pub is_node: bool,
+    /// Whether the client runs on this machine.
+    pub is_local: bool,
+}
+
+/// Whether the clients of the port use TLS.
+#[derive(Clone)]
+pub enum Tls {
+    /// No client may.
+    Off,
+    /// A client may, to show its certificate.
+    Offered(Arc<NodeTls>),
+    /// Each client must.
+    Required(Arc<NodeTls>),
 }
 
 /// Accepts the connections of the admin port, and serves one request on each. Never returns.
-///
-/// With `tls`, clients must use TLS. Then only admin users may request data other than probes and metrics.
 pub fn serve(
     listener: TcpListener,
-    tls: Option<Arc<NodeTls>>,
+    tls: Tls,
     port: Arc<Port>,
     guard: Arc<dyn Guard>,
     routes: Vec<Route>,
@@ -79,18 +93,18 @@ pub fn serve(
 
 /// Performs the TLS handshake, if the port uses TLS. `None` when only one side uses TLS, or when the client's
 /// certificate is wrong.
-async fn begin(socket: TcpStream, tls: Option<&NodeTls>, port: &Port) -> Option<Stream> {
+async fn begin(socket: TcpStream, tls: &Tls, port: &Port) -> Option<Stream> {
     let complain = |error: &str| {
         if port.note_failed_handshake(error) {
             tracing::warn!(target: LOG, error, "a client cannot connect to the admin port");
         }
     };
     let answer = match (tls, begins_with_tls(&socket).await.ok()?) {
-        (None, false) => return Some(Stream::Plain(socket)),
-        (Some(tls), true) => {
+        (Tls::Off | Tls::Offered(_), false) => return Some(Stream::Plain(socket)),
+        (Tls::Offered(tls) | Tls::Required(tls), true) => {
             return tls.accept_admin(socket).await.inspect_err(|error| complain(&error.to_string())).ok();
         }
-        (None, true) => {
+        (Tls::Off, true) => {
             // Log no warning for a local client, because this failure is normal there. `broky` commands on the node's
             // machine try TLS first, and then retry without TLS.
             if !socket.peer_addr().ok()?.ip().is_loopback() {
@@ -98,7 +112,7 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, port: &Port) -> Option<
             }
             NO_TLS
         }
-        (Some(_), false) => {
+        (Tls::Required(_), false) => {
             complain("the client does not use TLS");
             TLS_REQUIRED
         }
@@ -113,26 +127,21 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, port: &Port) -> Option<
     None
 }
 
-async fn serve_one(
-    socket: TcpStream,
-    tls: Option<Arc<NodeTls>>,
-    mut permit: Permit,
-    guard: Arc<dyn Guard>,
-    router: Router,
-) {
+async fn serve_one(socket: TcpStream, tls: Tls, mut permit: Permit, guard: Arc<dyn Guard>, router: Router) {
     let port = permit.port().clone();
-    let tls = tls.as_deref();
     let client = socket.peer_addr().ok();
-    let Some(Some(stream)) = permit.first_request(HEAD_TIMEOUT, begin(socket, tls, &port)).await else { return };
-    let certificate = stream.peer_name();
-    // The certificate of a node needs no entry in the access file, because it already opens the port for nodes.
-    let is_trusted = tls.is_none_or(|tls| tls.is_node(&stream));
+    let is_local = client
+        .zip(socket.local_addr().ok())
+        .is_some_and(|(client, own)| client.ip() == own.ip() || client.ip().to_canonical().is_loopback());
+    let Some(Some(stream)) = permit.first_request(HEAD_TIMEOUT, begin(socket, &tls, &port)).await else { return };
+    let is_node = matches!(&tls, Tls::Offered(tls) | Tls::Required(tls) if tls.is_node(&stream));
+    let caller = Caller { certificate: stream.peer_name(), is_node, is_local };
     let asked = Arc::new(Notify::new());
     let notice = asked.clone();
     let on_request = move |mut request: Request<Incoming>| {
         notice.notify_one();
         request.extensions_mut().insert(client);
-        respond(request, certificate.clone(), is_trusted, guard.clone(), router.clone()).boxed()
+        respond(request, caller.clone(), guard.clone(), router.clone()).boxed()
     };
     let mut exchange = serve_connection(Box::new(stream), Box::new(on_request), Box::pin(pending()));
     let head = async {
@@ -153,24 +162,18 @@ async fn serve_one(
     }
 }
 
-async fn respond(
-    request: Request<Incoming>,
-    certificate: Option<String>,
-    is_trusted: bool,
-    guard: Arc<dyn Guard>,
-    mut router: Router,
-) -> Response {
+async fn respond(request: Request<Incoming>, caller: Caller, guard: Arc<dyn Guard>, mut router: Router) -> Response {
     let (mut head, body) = request.into_parts();
     // A browser needs the files of the status page to ask for a token.
-    let is_open = is_trusted || OPEN.contains(&head.uri.path()) || page::has_file(head.uri.path());
-    if let Err(refusal) = guard.admit(&head, certificate.as_deref(), is_open).await {
+    let is_open = OPEN.contains(&head.uri.path()) || page::has_file(head.uri.path());
+    if let Err(refusal) = guard.admit(&head, &caller, is_open).await {
         return refusal.into_response();
     }
     // A route's `{name}` would also match an empty name.
     if head.uri.path().contains("//") {
         return StatusCode::NOT_FOUND.into_response();
     }
-    head.extensions.insert(Certificate(certificate));
+    head.extensions.insert(Certificate(caller.certificate));
     let Ok(response) = router.call(Request::from_parts(head, body)).await;
     response
 }

@@ -84,6 +84,8 @@ pub struct Access {
     /// The users that this process has known, and when a reload has removed each.
     removed: RwLock<HashMap<(u64, String), Instant>>,
     rules: RwLock<(u64, Arc<Rules>)>,
+    /// The tokens of this node itself. They are in no access file, and open only the admin port.
+    admin_tokens: RwLock<Vec<TokenHash>>,
     /// The number of rejected calls: without an identity, or with a wrong one.
     refused: AtomicU64,
     /// The number of messages and calls that the permissions or limits of a user did not allow.
@@ -132,6 +134,7 @@ impl Access {
             password_verifiers: Arc::new(Semaphore::new(crate::limits::CORES.div_ceil(4))),
             removed: RwLock::default(),
             rules: RwLock::new((0, Arc::new(rules))),
+            admin_tokens: RwLock::default(),
             refused,
             denied,
             complaints: LogLimit::default(),
@@ -154,14 +157,27 @@ impl Access {
         }
     }
 
-    /// The user that the access file lists with these credentials. Signed tokens need [`Access::log_in`].
-    pub fn identify(&self, credential: &Credential) -> Result<Arc<User>, Refusal> {
-        self.rules().identify(credential).map_err(|reason| self.refuse(reason))
+    /// Gives this token the rights of an admin at the admin port.
+    pub fn add_admin_token(&self, token: &str) {
+        self.admin_tokens.write().unwrap_or_else(PoisonError::into_inner).push(TokenHash::of(token.as_bytes()));
+    }
+
+    /// The user with these credentials at the admin port. The client port has [`Access::log_in`].
+    pub(crate) fn identify(&self, credential: &Credential) -> Result<Arc<User>, Refusal> {
+        self.find(credential).map_err(|reason| self.refuse(reason))
+    }
+
+    fn find(&self, credential: &Credential) -> Result<Arc<User>, String> {
+        let own = self.admin_tokens.read().unwrap_or_else(PoisonError::into_inner);
+        match credential {
+            Credential::Token(hash) if own.contains(hash) => Ok(Arc::new(User::all_powerful("the admin token"))),
+            _ => self.rules().identify(credential),
+        }
     }
 
     /// The name for the log. Unlike [`Access::identify`], this counts no failed login.
     pub(crate) fn name_of(&self, credential: &Credential) -> Option<String> {
-        self.file.as_ref().and_then(|_| self.rules().identify(credential).ok()).map(|user| user.name.clone())
+        self.file.as_ref().and_then(|_| self.find(credential).ok()).map(|user| user.name.clone())
     }
 
     /// The user with these credentials, by the rules that apply when this returns. `headers` have the token.

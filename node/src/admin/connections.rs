@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use broky_admin::{Answer, Call};
-use http::{HeaderMap, StatusCode, header};
+use http::StatusCode;
 
 use super::Admin;
 use super::report::load::CloseError;
@@ -13,7 +13,7 @@ use crate::worker::{LoadReport, PublicId, Selection};
 const LIMIT_DEFAULT: usize = 100;
 const LIMIT_MAX: usize = 1_000;
 
-pub(super) async fn list(admin: Arc<Admin>, Call { query, head, .. }: Call) -> Answer {
+pub(super) async fn list(admin: Arc<Admin>, Call { query, .. }: Call) -> Answer {
     let selection = match parse(&query) {
         Ok(selection) => selection,
         Err(reason) => return Answer::text(StatusCode::BAD_REQUEST, reason),
@@ -23,7 +23,7 @@ pub(super) async fn list(admin: Arc<Admin>, Call { query, head, .. }: Call) -> A
         tokio::time::sleep(LoadReport::MEASURING_TIME).await;
         report = admin.all_load(&selection).await;
     }
-    if !may_see_keys(&admin, &head.headers) {
+    if !may_see_keys(&admin) {
         report.hide_keys();
     }
     Answer::json(&report)
@@ -40,17 +40,10 @@ pub(super) async fn close(admin: Arc<Admin>, call: Call) -> Answer {
     }
 }
 
-/// With TLS, the server admits only admins. Without it, all users can reach a port that is not on loopback.
-fn may_see_keys(admin: &Admin, headers: &HeaderMap) -> bool {
-    let access = &admin.config.access;
+/// With TLS or an access file, the server admits only admins. Otherwise, the caller must be able to reach the client port.
+fn may_see_keys(admin: &Admin) -> bool {
     let is_wider = super::messages::is_wider(admin.config.admin_listen.ip(), admin.config.listen.ip());
-    if admin.tls().is_some() || admin.config.admin_listen.ip().is_loopback() || !access.can_change() && !is_wider {
-        return true;
-    }
-    // A request without a token must not count as a failed login.
-    access.can_change()
-        && headers.contains_key(header::AUTHORIZATION)
-        && access.identify(&access.credential(true, None, headers)).is_ok_and(|user| user.is_admin)
+    admin.tls().is_some() || admin.config.access.can_change() || !is_wider
 }
 
 fn parse(query: &str) -> Result<Selection, String> {

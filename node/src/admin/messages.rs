@@ -1,8 +1,8 @@
 //! `GET /messages`: shows the content of messages. The list of jobs has the same guards.
 //!
-//! The other routes need no identity on loopback or without TLS. This route always identifies its caller as the client
-//! port does, and needs the permission to subscribe to the pattern. So it shows nothing that the caller could not
-//! subscribe to.
+//! The other routes admit a node's certificate, and any caller on loopback while there is no access file. This route always
+//! identifies its caller as the client port does, and needs the permission to subscribe to the pattern. So it shows nothing
+//! that the caller could not subscribe to.
 //!
 //! A browser can reach a loopback port on behalf of a foreign web page. So the route has the `Origin` check
 //! of a `POST`. It also rejects requests that the browser marks as coming from another site, because the duration of a

@@ -13,11 +13,12 @@ mod metrics;
 mod mqtt;
 pub(crate) mod report;
 mod routes;
+pub(crate) mod token;
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use broky_admin::{Answer, Guard};
+use broky_admin::{Answer, Caller, Guard, Tls};
 use broky_control::{ClusterStatus, Control};
 use broky_net::port::Port;
 use broky_net::tls::NodeTls;
@@ -29,6 +30,7 @@ use tokio::sync::oneshot;
 
 use self::report::events::keep_watching;
 use self::report::{Journal, keep_history, keep_recording};
+use crate::access::Credential;
 use crate::backlogs::Hub;
 use crate::client_memory::ClientMemory;
 use crate::config::NodeConfig;
@@ -50,6 +52,8 @@ pub(crate) struct Admin {
     pub(crate) client_port: Arc<Port>,
     pub(crate) client_memory: Arc<ClientMemory>,
     pub(crate) admin_port: Arc<Port>,
+    /// The answer to a local caller without an identity, if the node has a [`token`] for such callers.
+    pub(crate) local_refusal: Option<String>,
     pub(crate) started: Instant,
     pub(crate) journal: Journal,
     pub(crate) hub: Arc<Hub>,
@@ -59,7 +63,11 @@ pub(crate) struct Admin {
 /// Serves the requests to the admin port. Never returns.
 pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>) {
     let port = admin.admin_port.clone();
-    let tls = admin.tls().cloned();
+    let tls = match admin.config.tls.clone() {
+        Some(tls) if admin.tls().is_some() => Tls::Required(tls),
+        Some(tls) if admin.config.access.can_change() => Tls::Offered(tls),
+        Some(_) | None => Tls::Off,
+    };
     admin.answer_peers();
     let _keeping =
         [spawn(keep_history(admin.clone())), spawn(keep_recording(admin.clone())), spawn(keep_watching(admin.clone()))]
@@ -76,26 +84,19 @@ struct Admission {
 }
 
 impl Guard for Admission {
-    fn admit<'a>(
-        &'a self,
-        head: &'a Parts,
-        certificate: Option<&'a str>,
-        is_open: bool,
-    ) -> BoxFuture<'a, Result<(), Answer>> {
+    fn admit<'a>(&'a self, head: &'a Parts, caller: &'a Caller, is_open: bool) -> BoxFuture<'a, Result<(), Answer>> {
         Box::pin(async move {
+            self.hosts.check(head)?;
             if head.headers.contains_key(header::AUTHORIZATION) {
                 self.admin.config.access.refresh().await;
             }
-            if !is_open {
-                self.admin.authorize(certificate, &head.headers)?;
-            }
-            self.hosts.check(head)
+            if is_open { Ok(()) } else { self.admin.authorize(caller, &head.headers) }
         })
     }
 }
 
 impl Admin {
-    /// The certificate of the admin port. A port that only this machine can reach does not use TLS.
+    /// The certificate of an admin port that requires TLS. A port that only this machine can reach does not.
     fn tls(&self) -> Option<&Arc<NodeTls>> {
         self.config.tls.as_ref().filter(|_| !self.config.admin_listen.ip().is_loopback())
     }
@@ -105,11 +106,22 @@ impl Admin {
         ClusterStatus { waiting_for: self.readiness.obstacle_besides_workers(recovery), ..self.control.status() }
     }
 
-    /// Checks that the client is an admin user. `certificate` is the name in the client's certificate, and `headers`
-    /// can contain a token.
-    fn authorize(&self, certificate: Option<&str>, headers: &HeaderMap) -> Result<(), Answer> {
+    /// Checks that the client is an admin user, if the node has an access file or the port requires TLS. `headers` can contain
+    /// a token.
+    fn authorize(&self, caller: &Caller, headers: &HeaderMap) -> Result<(), Answer> {
         let access = &self.config.access;
-        match access.identify(&access.credential(true, certificate, headers)) {
+        // The certificate of a node needs no entry in the access file, because it already opens the port for nodes.
+        if caller.is_node || !access.can_change() && self.tls().is_none() {
+            return Ok(());
+        }
+        let credential = access.credential(true, caller.certificate.as_deref(), headers);
+        // Each local command begins with this refusal, so it does not count as a failed login.
+        if let Some(refusal) =
+            self.local_refusal.as_ref().filter(|_| caller.is_local && credential == Credential::Nothing)
+        {
+            return Err(Answer::text(StatusCode::UNAUTHORIZED, refusal));
+        }
+        match access.identify(&credential) {
             Ok(user) if user.is_admin => Ok(()),
             Ok(user) => {
                 access.note_denied(&user, 1, "admin");

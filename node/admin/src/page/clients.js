@@ -34,14 +34,13 @@ export function showBusiest() {
     const table = (id, columns, rows, nothing) => fillTable($(id), columns, rows.slice(0, ROWS), isPartial ? "Measuring" : nothing);
     table("busiest-users", [["User", userLink, "name"], ...RATES], users, "No client pushes.");
     table("busiest-keys", [["Key", (row) => text(brief(row.key)), "name"], ["User", userLink, "text"], ...RATES], keys,
-      hidesKeys ? "Only an admin sees keys." : "No client pushes.");
+      hidesKeys ? "Keys are hidden, because only the node's machine reaches its client port." : "No client pushes.");
     table("holders", [
       ["Keys", (row) => text(row.key ? `${brief(row.key)}*` : "hidden"), "name"],
       ["Users that may push them", (row) => text(row.user || "-"), "text"],
       ["Values", (row) => exact(row.messages)],
       ["Memory", (row) => bytes(row.bytes)],
     ], values, "There are no retained values.");
-    $("show-keys").hidden = !hidesKeys;
     return "";
   });
 }
@@ -72,11 +71,6 @@ async function refresh(parameters, note, show) {
   if (report instanceof Error) return fill(note, `No current report: ${report.message}`);
   fill(note, show(report) + (report.silent.length ? `The clients of ${report.silent.join(", ")} are missing.` : ""));
 }
-
-$("show-keys").addEventListener("click", () => {
-  $("login").hidden = false;
-  $("token").focus();
-});
 
 $("connections-search").addEventListener("submit", (event) => {
   event.preventDefault();

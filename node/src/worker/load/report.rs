@@ -26,7 +26,7 @@ pub struct LoadReport {
     pub values: Vec<Usage>,
     /// Whether the measurement has only just begun, so that figures may be too low.
     pub is_partial: bool,
-    /// Whether the report omits all keys, because the caller has not shown the token of an admin.
+    /// Whether the report omits all keys, because the caller may be unable to reach the client port.
     pub hides_keys: bool,
     /// The nodes that did not answer, or whose version lacks this report.
     pub silent: Vec<String>,

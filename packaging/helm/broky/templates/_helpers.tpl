@@ -207,6 +207,11 @@ securityContext:
     drop: [ALL]
 {{- end -}}
 
+{{/* Not empty when the admin port needs an identity, and the nodes have no certificate that could serve as one. */}}
+{{- define "broky.needsAdminToken" -}}
+{{- if and .Values.access.secret (not (include "broky.tlsSecret" .)) }}true{{ end -}}
+{{- end -}}
+
 {{/* The variables of a node that the chart sets. `env` must not replace them. */}}
 {{- define "broky.wiring" -}}
 {{- /* [::] also accepts IPv4. It is not the default, because a kernel without IPv6 cannot listen on it. */ -}}
@@ -240,6 +245,11 @@ securityContext:
 {{- if .Values.access.secret }}
 - name: BROKY_ACCESS
   value: /access/access.toml
+{{- end }}
+{{- if include "broky.needsAdminToken" . }}
+- name: BROKY_ADMIN_TOKEN
+  valueFrom:
+    secretKeyRef: {name: {{ include "broky.name" . }}-admin, key: token}
 {{- end }}
 - name: BROKY_DATA_DIR
   value: {{ include "broky.hasVolumes" . | empty | ternary "none" "/data" }}

@@ -58,5 +58,11 @@ spec:
       volumes:
         - name: tls
           secret: {secretName: {{ quote $tls }}}
+          {{- else if include "broky.needsAdminToken" $ }}
+          # The first upgrade that makes the Secret runs the drain before that. The former nodes need no token.
+          env:
+            - name: BROKY_ADMIN_TOKEN
+              valueFrom:
+                secretKeyRef: {name: {{ $name }}-admin, key: token, optional: true}
           {{- end }}
 {{- end }}

@@ -1,7 +1,7 @@
 //! Checks the certificate of an admin port, which an operator may reach through a forwarded port.
 //!
 //! `kubectl port-forward` and `ssh -L` give a node the address `localhost`, which most certificates do not list. So for
-//! a loopback address, the CA's signature is enough. That weakens nothing: an admin port on loopback has no TLS, so
+//! a loopback address, the CA's signature is enough. That weakens nothing: an admin port on loopback needs no TLS, so
 //! the commands already trust each program that listens there.
 
 use std::net::IpAddr;
