@@ -3,7 +3,11 @@
 //! `cluster-tests/fixtures/certificates/write` has made them with OpenSSL.
 
 use std::os::unix::fs::symlink;
+use std::path::PathBuf;
 use std::process::Command;
+
+use broky_net::tls::ClientTls;
+use tokio::net::TcpStream;
 
 use crate::node::{ServedNode, lone_node, refused_node, serve};
 use crate::process::{Ended, Process, command};
@@ -63,14 +67,35 @@ fn nodes_share_a_secret_of_cert_manager_and_follow_its_renewal() {
     first.process.until_said("valid_for=");
 }
 
-#[test]
-fn client_with_the_uses_of_a_node_cannot_join_nodes_with_a_secret() {
+#[tokio::test]
+async fn client_with_the_uses_of_a_node_cannot_join() {
     let folder = with_fixtures();
     std::fs::copy(folder.file("company.pem"), folder.file("ca.pem")).unwrap();
-    let node = ServedNode::start_with(&["--name", "pod-0", "--tls", &mount_own(&folder, "pod")]);
-    let _client =
+    let [ca, certificate, key] = ["ca.pem", "shop.pem", "shop.key"].map(|name| PathBuf::from(folder.file(name)));
+    // Unlike a node, this client accepts any name of the other side. So the refusal comes from the cluster.
+    let client = ClientTls::for_admin_ports(&ca, Some([&certificate, &key])).unwrap();
+    for files in [&mount_own(&folder, "pod"), folder.path()] {
+        let node = ServedNode::start_with(&["--name", "pod", "--tls", files]);
+        let _stream = client.connect(&node.peers, TcpStream::connect(&node.peers).await.unwrap()).await.unwrap();
+        node.process.until_said("none of the cluster's names");
+    }
+}
+
+#[test]
+fn ordinary_user_is_no_node_even_with_the_certificate_of_one() {
+    let folder = Folder::new();
+    folder.cert(&["n2=broky.example", "shop=broky.example"]).with_code(0);
+    let access = folder.file("access.toml");
+    std::fs::write(&access, "[users.shop]\ncertificate = 'shop'\n[users.own]\ncertificate = 'n2'\n").unwrap();
+    let node = ServedNode::start_with(&["--name", "n2", "--tls", folder.path(), "--access", &access]);
+    let status_as = |name| {
+        finish(command(&["status", "--admin", &node.admin]).env("BROKY_TLS", folder.path()).env("BROKY_NAME", name))
+    };
+    status_as("n2").with_code(0);
+    assert_says(&status_as("shop"), "shop is no admin");
+    let _user =
         Process::start(&mut serve(&lone_node(&["--name", "shop", "--tls", folder.path(), "--join", &node.peers])));
-    node.process.until_said("none of the cluster's names");
+    node.process.until_said("to a user that is no admin");
 }
 
 #[test]

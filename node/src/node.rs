@@ -74,6 +74,9 @@ impl Node {
     pub fn begin(config: NodeConfig) -> Result<Self, StartError> {
         budget(&config, config.shards())?;
         config.access.set_memory(config.memory_bytes).map_err(StartError::Shares)?;
+        if let Some(tls) = &config.tls {
+            tls.exclude(config.access.clone());
+        }
         let saved = config.data_dir.as_deref().map_or(Ok(None), Saved::find)?;
         Self::begin_with(config, saved)
     }

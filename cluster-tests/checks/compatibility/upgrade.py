@@ -20,6 +20,7 @@ The rest depends on the release:
                   hold as much history.
     only 0.6.0    The retry keys and resume tokens of `PubSub` must work at nodes of both versions.
     from 0.7.0    So must short tokens, and retries of each kind over HTTP and `PubSub`, with and without users.
+                  A cluster with TLS and users must upgrade with its present certificates.
 
 Release 0.2.0 has no backlogs, and saves no groups. Its nodes can skip messages when their copies fall out of sync, which a busy
 machine causes. So a subscriber at such a node may miss a few messages, and a group may miss the same ones. New
@@ -50,6 +51,7 @@ from checks.compatibility.upgrade_limits import TimeLimits
 from checks.compatibility.upgrade_packages import Programs, install_packages
 from checks.compatibility.upgrade_retries import check_retries
 from checks.compatibility.upgrade_schedules import StoredSchedules
+from checks.compatibility.upgrade_secure import check_secure_cluster
 from checks.mqtt.wire import PUBCOMP, PUBREC, PUBREL, Reason, connect, equal, publish_packet, resume, short, try_connect
 from checks.nodes import Cluster, Node, Processes, get, post, wait_for
 from checks.script import RELEASES, ROOT, need_binary, new_parser, run_part, side_by_side
@@ -104,6 +106,7 @@ def main() -> None:
         retries = partial(check_retries, options.old, options.binary, TODAYS_LEVEL)
         passed &= run_part("retries", partial(retries, has_users=False))
         passed &= run_part("retries of users", partial(retries, has_users=True))
+        passed &= run_part("TLS and users", partial(check_secure_cluster, options.old, options.binary))
     sys.exit(0 if passed else 1)
 
 

@@ -32,6 +32,7 @@ use std::time::{Duration, Instant};
 use broky_delivery::Quota;
 use broky_host::permission::may_not_subscribe;
 use broky_net::log_limit::LogLimit;
+use broky_net::tls::Users;
 use broky_proto::error::Refusal;
 use broky_proto::id::UserId;
 use broky_proto::v1::{ErrorCode, Join};
@@ -409,6 +410,12 @@ pub(crate) async fn keep_fresh(access: Arc<Access>) {
         access.refresh().await;
     }
     std::future::pending().await
+}
+
+impl Users for Access {
+    fn is_ordinary(&self, holder: &str) -> bool {
+        self.rules().is_ordinary(holder)
+    }
 }
 
 fn token_of(headers: &HeaderMap) -> Option<&[u8]> {

@@ -396,6 +396,10 @@ impl Rules {
         self.quotas.all()
     }
 
+    pub(super) fn is_ordinary(&self, certificate: &str) -> bool {
+        self.by_certificate.get(certificate).is_some_and(|user| !user.is_admin)
+    }
+
     /// The user with these credentials. The error says why there is none, and is the same for all wrong tokens.
     pub(crate) fn identify(&self, credential: &Credential) -> Result<Arc<User>, String> {
         let found = match credential {

@@ -251,6 +251,52 @@ async fn node_is_known_by_a_name_of_the_cluster() {
     }
 }
 
+/// Whether `node` accepts the certificate `name` from another node.
+async fn may_join(folder: &Folder, node: &NodeTls, name: &str) -> bool {
+    let (near, far, address) = sockets().await;
+    let other = folder.client(name);
+    tokio::join!(other.connect(&address, near), node.accept_peer(far)).1.is_ok()
+}
+
+#[tokio::test]
+async fn both_uses_do_not_make_a_node() {
+    let folder = Folder::new();
+    let bare = |name: &str| Subject::Node { name: name.into(), addresses: Vec::new() };
+    issue(&folder.0, &[bare("N3"), bare("node_4")]).unwrap();
+    // The CA of another tool, which has the same key.
+    let mut foreign = rcgen::CertificateParams::default();
+    foreign.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let both = std::fs::read_to_string(folder.file("ca.pem")).unwrap()
+        + &foreign.self_signed(&key_of(&folder, "ca.key")).unwrap().pem();
+    std::fs::write(folder.file("ca.pem"), both).unwrap();
+    let foreign = rcgen::Issuer::new(foreign, key_of(&folder, "ca.key"));
+    let join = ["n5:1", "localhost:1", "127.0.0.1:1"].map(str::to_owned).to_vec();
+    let node = NodeTls::open(NodeFiles::in_folder(&folder.0, "n1"), join).unwrap();
+    assert!(may_join(&folder, &node, "N3").await && may_join(&folder, &node, "node_4").await);
+    let like_a_node = &["localhost", "127.0.0.1", "::1", "shop"][..];
+    for (is_foreign, hosts, is_node) in [
+        (false, &[][..], false),
+        (false, &["shop.example", "127.0.0.1"], false),
+        (false, &["shop", "localhost", "127.0.0.1", "::1"], false),
+        (false, like_a_node, true),
+        (true, like_a_node, false),
+        (true, &["shop.example"], false),
+        (true, &["n5"], true),
+    ] {
+        write_certificate(&folder, "shop", |params| {
+            let hosts: Vec<_> = hosts.iter().map(ToString::to_string).collect();
+            params.subject_alt_names = rcgen::CertificateParams::new(hosts).unwrap().subject_alt_names;
+            params.distinguished_name.push(rcgen::DnType::CommonName, "shop");
+            let signed = params.signed_by(&key_of(&folder, "n2.key"), &foreign).unwrap();
+            std::fs::write(folder.file("foreign.pem"), signed.pem()).unwrap();
+        });
+        if is_foreign {
+            std::fs::rename(folder.file("foreign.pem"), folder.file("shop.pem")).unwrap();
+        }
+        assert_eq!(may_join(&folder, &node, "shop").await, is_node, "{hosts:?}, foreign: {is_foreign}");
+    }
+}
+
 #[test]
 fn certificate_expires_with_its_intermediate() {
     let folder = Folder::new();

@@ -11,6 +11,10 @@ use x509_cert::{Certificate, der::Decode as _};
 const COMMON_NAME: &str = "2.5.4.3";
 /// The object identifiers of the use as a server, and of the use as a client.
 const SERVER_AND_CLIENT: [&str; 2] = ["1.3.6.1.5.5.7.3.1", "1.3.6.1.5.5.7.3.2"];
+/// The name in the certificate of a CA that `broky cert` makes.
+pub(super) const CA_NAME: &str = "broky CA";
+/// `broky cert` lists these hosts for each node, after the given addresses and before the node's name.
+pub(super) const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// The name of a certificate's holder: a node, client or user. `None` when the certificate cannot be parsed.
 ///
@@ -44,6 +48,19 @@ pub(crate) fn lists_both_uses(certificate: &CertificateDer<'_>) -> bool {
     let parsed = Certificate::from_der(certificate).ok();
     let listed = parsed.and_then(|parsed| parsed.tbs_certificate.get::<ExtendedKeyUsage>().ok()?);
     listed.is_some_and(|(_, uses)| SERVER_AND_CLIENT.iter().all(|id| uses.0.iter().any(|it| it.to_string() == *id)))
+}
+
+/// Whether a certificate has the issuer and the hosts that `broky cert` gives to nodes, in every release.
+pub(crate) fn has_form_of_node(certificate: &CertificateDer<'_>) -> bool {
+    let Ok(parsed) = Certificate::from_der(certificate) else { return false };
+    let name = holder(certificate).unwrap_or_default().to_ascii_lowercase();
+    let hosts = hosts(certificate);
+    let local = LOCAL_HOSTS.map(str::to_owned);
+    // `broky cert` omits a name that is no valid host.
+    let is_host = name.chars().all(|it| it.is_ascii_alphanumeric() || "-.".contains(it));
+    let addresses = if is_host { hosts.strip_suffix(&[name]) } else { Some(&hosts[..]) };
+    parsed.tbs_certificate.issuer.to_string() == format!("CN={CA_NAME}")
+        && addresses.is_some_and(|addresses| addresses.ends_with(&local))
 }
 
 /// The DNS names and IP addresses that a certificate lists. DNS names are in lower case.

@@ -17,6 +17,7 @@ use rcgen::{
 use time::{Duration, OffsetDateTime};
 
 use super::error::TlsError;
+use super::fields::{CA_NAME, LOCAL_HOSTS};
 use super::files::{read_roots, read_text};
 use super::verify::is_trusted;
 
@@ -27,8 +28,6 @@ const CA_VALID: Duration = Duration::days(3_650);
 /// A certificate's validity starts this far in the past, so that a machine whose clock is behind accepts a new
 /// certificate.
 const BACKDATED: Duration = Duration::hours(1);
-/// The name in the certificate of the CA.
-const CA_NAME: &str = "broky CA";
 /// The longest name in a certificate.
 const NAME_BYTES_MAX: usize = 64;
 
@@ -83,7 +82,7 @@ impl Subject {
         params.use_authority_key_identifier_extension = true;
         if let Self::Node { name, addresses } = self {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
-            let local = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
+            let local = LOCAL_HOSTS.map(str::to_owned);
             for address in addresses.iter().chain(&local) {
                 params.subject_alt_names.push(alternative_name(address)?);
             }

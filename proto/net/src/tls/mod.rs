@@ -43,6 +43,8 @@ pub use issue::{Issued, Subject, issue};
 #[cfg(feature = "node")]
 pub use node::NodeTls;
 pub use stream::{Detached, Stream, begins_with_tls};
+#[cfg(feature = "node")]
+pub use verify::Users;
 
 /// The protocol of gRPC, as TLS names it (ALPN).
 const HTTP2: &[u8] = b"h2";

@@ -20,7 +20,7 @@ use super::fields::{expires, lists_both_uses};
 use super::files::{Identity, Versions, read_roots, versions};
 use super::folder::NodeFiles;
 use super::stream::{Socket, Stream};
-use super::verify::{NodeVerifier, Rule, is_valid_for};
+use super::verify::{KnownUsers, NodeVerifier, Rule, Users, is_valid_for};
 use super::{HTTP1, HTTP2, provider};
 
 /// The certificate of a node, and the CA that it trusts.
@@ -28,6 +28,7 @@ pub struct NodeTls {
     files: NodeFiles,
     /// Addresses of other nodes, as `host:port`.
     join: Vec<String>,
+    users: KnownUsers,
     loaded: RwLock<Arc<Loaded>>,
 }
 
@@ -71,8 +72,14 @@ impl NodeTls {
     /// # Errors
     /// See [`NodeTls::new`].
     pub fn open(files: NodeFiles, join: Vec<String>) -> Result<Self, TlsError> {
-        let loaded = RwLock::new(Arc::new(Loaded::read(&files, &join)?));
-        Ok(Self { files, join, loaded })
+        let users = KnownUsers::default();
+        let loaded = RwLock::new(Arc::new(Loaded::read(&files, &join, &users)?));
+        Ok(Self { files, join, users, loaded })
+    }
+
+    /// From now on, the certificate of an ordinary user does not count as that of a node. Only the first call has an effect.
+    pub fn exclude(&self, users: Arc<dyn Users>) {
+        self.users.get_or_init(|| users);
     }
 
     /// Reads the files again if one has changed. Returns whether there is a new certificate or CA.
@@ -83,7 +90,7 @@ impl NodeTls {
         if versions(&self.files.paths()) == self.loaded().versions {
             return Ok(false);
         }
-        let loaded = Arc::new(Loaded::read(&self.files, &self.join)?);
+        let loaded = Arc::new(Loaded::read(&self.files, &self.join, &self.users)?);
         *self.loaded.write().unwrap_or_else(PoisonError::into_inner) = loaded;
         Ok(true)
     }
@@ -171,14 +178,14 @@ fn accept(config: Arc<ServerConfig>, socket: TcpStream) -> impl Future<Output = 
 }
 
 impl Loaded {
-    fn read(files: &NodeFiles, join: &[String]) -> Result<Self, TlsError> {
+    fn read(files: &NodeFiles, join: &[String], users: &KnownUsers) -> Result<Self, TlsError> {
         // Read the metadata before the content, so that `refresh` notices a file that changes in between.
         let versions = versions(&files.paths());
         let NodeFiles { ca, certificate, key, .. } = files;
         let (roots, own) = (Arc::new(read_cluster_roots(files)?), Identity::read(certificate, key)?);
         let counts_uses = !files.is_secret && lists_both_uses(own.certificate());
-        let rule = if counts_uses { Rule::NamesOrUses } else { Rule::Names };
-        let nodes = Arc::new(NodeVerifier::new(Arc::clone(&roots), &own, join, rule));
+        let rule = if counts_uses { Rule::NamesOrForm } else { Rule::Names };
+        let nodes = Arc::new(NodeVerifier::new(Arc::clone(&roots), &own, join, rule, Arc::clone(users)));
         nodes.check_own(&own.certified.cert, ca).map_err(|reason| TlsError::content(certificate, reason))?;
         let public = files.public.as_ref().filter(|[certificate, _]| certificate.exists());
         let public = public.map(|[certificate, key]| Identity::read(certificate, key)).transpose()?;
@@ -235,7 +242,8 @@ impl NodeFiles {
     pub fn client(&self) -> Result<ClientTls, TlsError> {
         ClientTls::load(&self.ca, Some([&self.certificate, &self.key]), |ca, own| {
             let own = own.ok_or_else(|| TlsError::content(ca, "the certificate of the node is missing"))?;
-            let nodes = NodeVerifier::new(Arc::new(read_roots(ca)?), &own, &[], Rule::NamesOrHost);
+            let nodes =
+                NodeVerifier::new(Arc::new(read_roots(ca)?), &own, &[], Rule::NamesOrHost, KnownUsers::default());
             dialling(Arc::new(nodes), &own).map_err(TlsError::unusable(ca))
         })
     }

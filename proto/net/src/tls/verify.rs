@@ -4,6 +4,9 @@
 //! may serve, and lists a *name of the cluster*: a host in this node's own certificate, or a host to join. A CA gives
 //! such a name only to the cluster, because its holder could already pose as a node towards clients.
 //!
+//! The certificates of `broky cert` need no such name, because their form tells nodes from clients. Whatever a certificate
+//! lists, it is no node's when the access file names its holder as an ordinary user.
+//!
 //! Names are compared as text. A wildcard matches only the same wildcard, because clients may have names below it.
 //!
 //! Nodes do not verify the host that they dial, because a node can be reached under many addresses. So any holder of a
@@ -12,7 +15,7 @@
 
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
@@ -25,17 +28,26 @@ use webpki::{EndEntityCert, KeyUsage};
 
 use super::client::server_name;
 use super::error::cure_of;
-use super::fields::{hosts, lists_both_uses};
+use super::fields::{has_form_of_node, holder, hosts, lists_both_uses};
 use super::files::Identity;
 use super::provider;
+
+/// The users of a node's access file.
+pub trait Users: std::fmt::Debug + Send + Sync {
+    /// Whether the certificate with this name belongs to a user that is no admin.
+    fn is_ordinary(&self, holder: &str) -> bool;
+}
+
+/// The [`Users`] of a node. Empty until the node starts, and in commands.
+pub(crate) type KnownUsers = Arc<OnceLock<Arc<dyn Users>>>;
 
 /// Which certificates of the CA count as those of nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Rule {
     /// This node's own certificate, and those with a name of the cluster.
     Names,
-    /// Also those that list the use as a server and as a client, as `broky cert` makes them for nodes.
-    NamesOrUses,
+    /// Also those for servers and clients that `broky cert` has made, or that list a host to join without a dot.
+    NamesOrForm,
     /// Also a server's certificate that is valid for the dialled host. Commands use this rule.
     NamesOrHost,
 }
@@ -49,20 +61,31 @@ pub(crate) struct NodeVerifier {
     own: CertificateDer<'static>,
     /// The names of the cluster.
     names: Vec<String>,
+    /// The hosts to join that have no dot, such as the names of containers.
+    short_names: Vec<String>,
+    users: KnownUsers,
     /// Accepts further certificates, and connections without one. `None` on the port for nodes.
     clients: Option<Arc<dyn ClientCertVerifier>>,
 }
 
 impl NodeVerifier {
     /// `join` has addresses of other nodes, as `host:port`.
-    pub(crate) fn new(roots: Arc<RootCertStore>, identity: &Identity, join: &[String], rule: Rule) -> Self {
+    pub(crate) fn new(
+        roots: Arc<RootCertStore>,
+        identity: &Identity,
+        join: &[String],
+        rule: Rule,
+        users: KnownUsers,
+    ) -> Self {
         let own = identity.certificate().clone();
         let joined = join.iter().filter_map(|address| server_name(address).ok());
         let joined = joined.map(|host| host.to_str().trim_end_matches('.').to_ascii_lowercase());
+        let short_names =
+            joined.clone().filter(|host| !host.contains(['.', ':']) && !host.contains("localhost")).collect();
         let mut names: Vec<_> = hosts(&own).into_iter().chain(joined).filter(|name| is_distinctive(name)).collect();
         names.sort_unstable();
         names.dedup();
-        Self { roots, provider: provider(), rule, own, names, clients: None }
+        Self { roots, provider: provider(), rule, own, names, short_names, users, clients: None }
     }
 
     /// A verifier for the ports of clients. It also accepts nodes, whose certificates may lack the use as a client.
@@ -94,18 +117,24 @@ impl NodeVerifier {
 
     /// Whether a chain is that of a node by [`Rule::Names`].
     pub(crate) fn has_name_of_cluster(&self, chain: &[CertificateDer<'_>]) -> bool {
-        chain.split_first().is_some_and(|(end, between)| {
-            self.is_named(end) && self.check_chain(end, between, UnixTime::now(), KeyUsage::server_auth()).is_ok()
-        })
+        chain
+            .split_first()
+            .is_some_and(|(end, between)| self.is_named(end) && self.check(end, between, UnixTime::now()).is_ok())
     }
 
     /// Checks that a certificate comes from the CA, and is that of a node.
     fn check(&self, end: &CertificateDer<'_>, between: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
         self.check_chain(end, between, now, KeyUsage::server_auth())?;
+        if let Some(user) = self.ordinary_user(end) {
+            return Err(not_of_node(format!(
+                "this certificate is not one of a node: the access file gives {user:?} to a user that is no admin"
+            )));
+        }
         if self.is_named(end) {
             return Ok(());
         }
-        if self.rule == Rule::NamesOrUses && lists_both_uses(end) {
+        let has_short_name = hosts(end).iter().any(|host| self.short_names.contains(host));
+        if self.rule == Rule::NamesOrForm && lists_both_uses(end) && (has_short_name || has_form_of_node(end)) {
             return self.check_chain(end, between, now, KeyUsage::client_auth());
         }
         Err(not_of_node(format!(
@@ -113,6 +142,12 @@ impl NodeVerifier {
              certificate, or a common DNS name with a dot, or list their hosts in --join",
             self.names
         )))
+    }
+
+    /// The holder of a certificate, if it is an ordinary user. This node's own name is exempt, because nodes may share it.
+    fn ordinary_user(&self, certificate: &CertificateDer<'_>) -> Option<String> {
+        let users = self.users.get()?;
+        holder(certificate).filter(|name| users.is_ordinary(name) && holder(&self.own).as_ref() != Some(name))
     }
 
     fn is_named(&self, certificate: &CertificateDer<'_>) -> bool {
@@ -199,7 +234,7 @@ impl ServerCertVerifier for NodeVerifier {
             Rule::NamesOrHost if is_valid_for(end_entity, host) => {
                 self.check_chain(end_entity, intermediates, now, KeyUsage::server_auth())
             }
-            Rule::Names | Rule::NamesOrUses | Rule::NamesOrHost => self.check(end_entity, intermediates, now),
+            Rule::Names | Rule::NamesOrForm | Rule::NamesOrHost => self.check(end_entity, intermediates, now),
         }?;
         Ok(ServerCertVerified::assertion())
     }
