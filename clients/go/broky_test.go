@@ -4,6 +4,7 @@ package broky
 import (
 	"context"
 	"crypto/tls"
+	"encoding/pem"
 	"errors"
 	"io"
 	"io/fs"
@@ -297,4 +298,28 @@ func TestBusyWorkerMakesRoomForAnotherClientAndJoinsAgain(t *testing.T) {
 	node.isFull.Store(false)
 	await(t, "the worker shows its life twice within 3 s", node.hasHurried.Load)
 	await(t, "the worker joins again", func() bool { return node.joins.Load() == 1 })
+}
+
+func TestAppendedCAIsUsedOrItsFileIsRejected(t *testing.T) {
+	server := httptest.NewTLSServer(nil)
+	server.Close()
+	ca := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}))
+	utf16 := "\xff\xfe" + strings.Join(strings.Split(ca, ""), "\x00") + "\x00"
+	indented := strings.ReplaceAll("\n"+ca, "\n", " \r  ")
+	for _, second := range []string{ca, "\ufeff" + ca, utf16, indented} {
+		_, found, err := readPEM("CA", []byte("\ufeff"+strings.TrimSpace(ca)+second))
+		if err != nil || len(found) != 2 {
+			t.Errorf("%d certificates and the error %v for %q", len(found), err, second)
+		}
+	}
+	file := path.Join(t.TempDir(), "ca.pem")
+	t.Setenv("BROKY_TLS_CA", file)
+	for _, damaged := range []string{ca[1:], ca[:200], "#" + ca, strings.Replace(ca, "MII", "AAA", 1), strings.Replace(ca, "MII", "M?I", 1)} {
+		if err := os.WriteFile(file, []byte(ca+damaged), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := New(Options{Servers: []string{"127.0.0.1:1"}}); err == nil || !strings.Contains(err.Error(), "PEM block") {
+			t.Errorf("the error is %v for %q", err, damaged)
+		}
+	}
 }

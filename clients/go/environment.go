@@ -110,10 +110,21 @@ func followTLS(trustsSystem bool) (func() *tls.Config, error) {
 	}
 	return follow(names, func(files map[string][]byte) (*tls.Config, error) {
 		config := &tls.Config{}
-		if ca != "system" {
-			config.RootCAs = newRoots(trustsSystem)
-			if !config.RootCAs.AppendCertsFromPEM(files["BROKY_TLS_CA"]) {
+		for _, name := range names {
+			strict, certificates, err := readPEM(name, files[name])
+			if err != nil {
+				return nil, err
+			}
+			files[name] = strict
+			if name != "BROKY_TLS_CA" {
+				continue
+			}
+			if len(certificates) == 0 {
 				return nil, malformed("BROKY_TLS_CA has no certificate in the PEM format")
+			}
+			config.RootCAs = newRoots(trustsSystem)
+			for _, certificate := range certificates {
+				config.RootCAs.AddCert(certificate)
 			}
 		}
 		if hasIdentity {

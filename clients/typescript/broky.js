@@ -758,7 +758,9 @@ class NodeTls {
    */
   constructor(names, trustsSystem) {
     const tls = builtin("tls");
-    const context = follow(names, ({ SSL_CERT_FILE, BROKY_TLS_CA: own = SSL_CERT_FILE, BROKY_TLS_CERT: cert, BROKY_TLS_KEY: key }) => {
+    const context = follow(names, (files) => {
+      const blocks = Object.fromEntries(names.map((name) => [name, readPem(name, files[name] ?? "")]));
+      const { SSL_CERT_FILE, BROKY_TLS_CA: own = SSL_CERT_FILE, BROKY_TLS_CERT: cert, BROKY_TLS_KEY: key } = blocks;
       if (own?.includes("CERTIFICATE-----") === false) throw new TypeError(`${names[0]} has no certificate in the PEM format`);
       const system = trustsSystem ? systemAuthorities() : [];
       try {
@@ -1787,6 +1789,29 @@ function systemAuthorities() {
     // The variable is unset, or Node warns of its file.
     return tls.rootCertificates;
   }
+}
+
+/**
+ * Returns the file of a variable in the strict form of PEM. Node stops at a damaged block without an error, so a file with two CAs
+ * could lose one in silence.
+ * @param {string} name
+ * @param {string} file
+ */
+function readPem(name, file) {
+  // PEM is ASCII. Without all other bytes, byte order marks vanish and UTF-16 is readable, also in joined files.
+  const lines = file.replace(/[^ -~\r\n]/g, "").replace(/-----END [^-\r\n]*-----/g, "$&\n").split(/[\r\n]/).map((line) => line.trim());
+  const text = lines.filter((line) => line && !line.startsWith("#")).join("\n");
+  const blocks = [...text.matchAll(/^-----BEGIN (.+)-----$[^]*?^-----END \1-----$/gm)];
+  if ((text.match(/-----(BEGIN|END)/g) ?? []).length !== 2 * blocks.length) throw new TypeError(`${name} has an incomplete PEM block`);
+  if (blocks.length === 0) throw new TypeError(`${name} has no certificate or key in the PEM format`);
+  for (const [index, [block, label]] of blocks.entries()) {
+    try {
+      if (!/ (KEY|PARAMETERS)$/.test(label)) new (builtin("crypto").X509Certificate)(block);
+    } catch {
+      throw new TypeError(`${name}: PEM block ${index + 1} is damaged, or is neither a certificate nor a key`);
+    }
+  }
+  return blocks.map(([block]) => `${block}\n`).join("");
 }
 
 function followToken() {

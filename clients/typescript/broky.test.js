@@ -1,9 +1,12 @@
 // These tests use a stand-in for a node. Run them with `node --test`.
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:http";
+import { tmpdir } from "node:os";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
+import tls from "node:tls";
 
 import { connect } from "./broky.js";
 
@@ -100,4 +103,30 @@ test("a token reaches an explicit http:// URL beside BROKY_TLS_CA, with a warnin
   t.after(() => delete process.env.BROKY_TLS_CA);
   await assert.rejects(connect({ servers, token: "secret" }).push("key", ""), /Bearer secret/);
   assert.match(logged.mock.calls[0].arguments[0], /token in clear text/);
+});
+
+test("an appended CA is used, or its file is rejected", (t) => {
+  const folder = mkdtempSync(`${tmpdir()}/broky-`);
+  t.after(() => rmSync(folder, { recursive: true }));
+  process.env.BROKY_TLS_CA = `${folder}/ca.pem`;
+  t.after(() => delete process.env.BROKY_TLS_CA);
+  const created = t.mock.method(tls, "createSecureContext");
+  const [old, next] = tls.rootCertificates;
+  const open = (second) => {
+    writeFileSync(process.env.BROKY_TLS_CA, Buffer.concat([Buffer.from(old), Buffer.from(second)]));
+    connect({ servers: "127.0.0.1:1" });
+    return created.mock.calls.at(-1).arguments[0].ca.join("");
+  };
+  for (const second of [next, `\ufeff${next}`, Buffer.from(`\ufeff${next}`, "utf16le"), `\n${next}`.replaceAll("\n", " \r  ")]) {
+    assert.equal(open(second), `${old}\n${next}\n`);
+  }
+  for (const damaged of [next.slice(1), next.slice(0, 200), `#${next}`, next.replace("MII", "AAA")]) {
+    assert.throws(() => open(`\n${damaged}`), /BROKY_TLS_CA.* PEM block/);
+  }
+  writeFileSync(`${folder}/empty`, "");
+  for (const name of ["BROKY_TLS_CERT", "BROKY_TLS_KEY"]) {
+    process.env[name] = `${folder}/empty`;
+    t.after(() => delete process.env[name]);
+  }
+  assert.throws(() => open(next), /BROKY_TLS_CERT has no certificate/);
 });

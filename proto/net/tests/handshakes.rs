@@ -523,3 +523,50 @@ fn certificates_and_keys_may_have_a_byte_order_mark() {
         issue(&folder.0, &[node("n3")]).unwrap();
     }
 }
+
+/// Whether a client with this file of CAs accepts the node n1 of a folder.
+async fn trusts(cas: &[u8], folder: &Folder) -> Result<bool, TlsError> {
+    std::fs::write(folder.file("cas.pem"), cas).unwrap();
+    let client = ClientTls::new(folder.file("cas.pem"))?;
+    let node = folder.node("n1");
+    let (near, far, address) = sockets().await;
+    Ok(tokio::join!(client.connect(&address, near), node.accept_client(far)).0.is_ok())
+}
+
+#[tokio::test]
+async fn appended_ca_is_used_or_its_file_is_rejected() {
+    let folders = [Folder::new(), Folder::new()];
+    let [old, new] = folders.each_ref().map(|folder| std::fs::read_to_string(folder.file("ca.pem")).unwrap());
+    let utf16: Vec<u8> = format!("\u{feff}{new}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let key = std::fs::read_to_string(folders[0].file("app.key")).unwrap();
+    for rest in [new.clone().into(), format!("\u{feff}{new}").into(), utf16, format!("subject=CN=x\n{key}{new}").into()]
+    {
+        let joined = [old.trim_end().as_bytes(), &rest].concat();
+        for folder in &folders {
+            assert!(trusts(&joined, folder).await.unwrap(), "{}", String::from_utf8_lossy(&joined));
+        }
+    }
+    let commented: String = new.lines().map(|line| format!("# {line}\n")).collect();
+    assert!(!trusts((old.clone() + &commented).as_bytes(), &folders[1]).await.unwrap());
+    for damaged in [
+        new.replacen('-', "", 1),
+        new.replace("-----END CERTIFICATE-----", "") + &old,
+        new.replace('\n', " "),
+        new.replace("CERTIFICATE", "TRUSTED CERTIFICATE"),
+        new.replacen("MII", "AAA", 1),
+        format!("#{new}"),
+    ] {
+        let error = trusts((old.clone() + &damaged).as_bytes(), &folders[1]).await.unwrap_err();
+        assert!(error.to_string().contains("cas.pem"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn address_of_a_node_may_be_in_brackets() {
+    let folder = Folder::new();
+    issue(&folder.0, &[Subject::Node { name: "n6".into(), addresses: vec!["[fd00::2]".into()] }]).unwrap();
+    let client = folder.client("app");
+    let node = folder.node("n6");
+    let (near, far, _) = sockets().await;
+    tokio::join!(client.connect("[fd00::2]:7400", near), node.accept_client(far)).0.unwrap();
+}

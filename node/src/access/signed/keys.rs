@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** no error quotes the content of a file.
 
+use broky_net::tls::pem_blocks;
 use broky_net::token::token_in;
 use jsonwebtoken::jwk::{Jwk, KeyOperations, PublicKeyUse};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind};
@@ -75,21 +76,21 @@ pub(super) fn public(text: &str, algorithm: Option<Algorithm>, unused: &mut Vec<
     if text.contains("PRIVATE KEY-----") {
         return Err("this is a private key: `openssl pkey -pubout` prints its public key".to_owned());
     }
-    let text: String =
-        text.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty()).flat_map(|line| [line, "\n"]).collect();
-    let key = |block: &str| {
-        let pem = format!("{PEM_BEGIN}{block}");
+    let blocks = pem_blocks(text.as_bytes()).map_err(|error| format!("{INVALID}: {error}"))?;
+    if blocks.is_empty() {
+        return Err(INVALID.to_owned());
+    }
+    let key = |pem: &String| {
         let readers = [DecodingKey::from_rsa_pem, DecodingKey::from_ec_pem, DecodingKey::from_ed_pem];
         Key::new(readers.iter().find_map(|read| read(pem.as_bytes()).ok()).ok_or(INVALID)?, algorithm)
     };
     // The further certificates of a chain belong to CAs, which must not sign tokens.
     let blocks_max = if text.contains("CERTIFICATE-----") { 1 } else { usize::MAX };
-    let blocks = text.split_once(PEM_BEGIN).ok_or(INVALID)?.1.split(PEM_BEGIN);
-    for (number, _) in (1..).zip(blocks.clone()).skip(blocks_max) {
+    for (number, _) in (1..).zip(&blocks).skip(blocks_max) {
         unused
             .push(format!("key {number} is not used, because only the first one counts in a file with a certificate"));
     }
-    blocks.take(blocks_max).map(key).collect()
+    blocks.iter().take(blocks_max).map(key).collect()
 }
 
 /// Skips the keys of other kinds and for other purposes (RFC 7517, section 5).

@@ -10,6 +10,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
 use super::error::TlsError;
+use super::pem::pem_blocks;
 use super::provider;
 use crate::platform::{FileVersion, file_version};
 
@@ -43,7 +44,7 @@ impl Identity {
 }
 
 fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let text = read_pem(path)?;
+    let text = read_pem(path)?.concat();
     if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
         let reason = "this key is encrypted with a password; decrypt it with `openssl pkey -in OLD -out NEW`";
         return Err(TlsError::content(path, reason));
@@ -63,8 +64,7 @@ pub(crate) fn versions(files: &[PathBuf]) -> Versions {
     files.iter().map(version).collect()
 }
 
-/// Reads a file with certificates, a private key or an access token. Accepts the byte order marks and the UTF-16 that
-/// Windows tools write.
+/// Reads a text file, such as one with an access token. Accepts the byte order marks and the UTF-16 that Windows tools write.
 ///
 /// # Errors
 /// When the file cannot be read.
@@ -79,14 +79,14 @@ pub fn read_text(path: &Path) -> io::Result<String> {
         [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
         _ => String::from_utf8_lossy(&bytes).into_owned(),
     };
-    // Remove all byte order marks, not only a leading one: a file made by concatenating PEM files can have several.
+    // Remove all byte order marks, not only a leading one: a file made by concatenating others can have several.
     Ok(text.replace('\u{feff}', ""))
 }
 
-/// Reads a PEM file. Removes the indentation that a copy from a YAML file or a web page leaves.
-fn read_pem(path: &Path) -> Result<String, TlsError> {
-    let text = read_text(path).map_err(TlsError::file(path))?;
-    Ok(text.split(['\r', '\n']).flat_map(|line| [line.trim(), "\n"]).collect())
+/// Reads the blocks of a PEM file.
+pub(super) fn read_pem(path: &Path) -> Result<Vec<String>, TlsError> {
+    let file = std::fs::read(path).map_err(TlsError::file(path))?;
+    pem_blocks(&file).map_err(|error| TlsError::content(path, error.to_string()))
 }
 
 /// The file with the CAs that a client trusts: `path`, or the file of the operating system for the word `system`.
@@ -100,27 +100,40 @@ pub(crate) fn find_roots(path: &Path) -> Result<PathBuf, TlsError> {
     })
 }
 
-/// Reads the certificates of the CAs to trust. Skips those that TLS cannot use, which a system's file may have.
+/// Whether a file has the CAs of the operating system. TLS cannot use some of them, and users cannot remove those.
+fn is_of_system(path: &Path) -> bool {
+    SYSTEM_FILES.iter().any(|file| path == *file) || std::env::var_os("SSL_CERT_FILE").is_some_and(|file| path == file)
+}
+
+/// Reads the certificates of the CAs to trust.
 pub(crate) fn read_roots(path: &Path) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     let errors: Vec<_> = read_certificates(path)?.into_iter().filter_map(|it| roots.add(it).err()).collect();
     match errors.into_iter().next() {
-        Some(error) if roots.is_empty() => Err(TlsError::unusable(path)(error)),
+        Some(error) if roots.is_empty() || !is_of_system(path) => Err(TlsError::unusable(path)(error)),
         _ => Ok(roots),
     }
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let text = read_pem(path)?;
-    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
-    match parsed {
-        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        Ok(_) => {
-            let reason =
-                "this file contains no certificate in PEM form; `openssl x509` and `openssl pkcs12` convert others";
-            Err(TlsError::content(path, reason))
+    let mut certificates = Vec::new();
+    for (number, block) in (1..).zip(read_pem(path)?) {
+        match CertificateDer::from_pem_slice(block.as_bytes()) {
+            Ok(certificate) => certificates.push(certificate),
+            // One file can serve as the certificate and as its key.
+            Err(_) if block.contains(" KEY-----") || block.contains(" PARAMETERS-----") || is_of_system(path) => {}
+            // Hide the parser's error: it can quote a line of the file.
+            Err(_) => {
+                let cure = "remove it, or convert it with `openssl x509`";
+                let reason = format!("PEM block {number} is damaged, or is no plain CERTIFICATE; {cure}");
+                return Err(TlsError::content(path, reason));
+            }
         }
-        // Hide the parser's error: it can quote a line of the file, and the file may also contain a private key.
-        Err(_) => Err(TlsError::content(path, "a certificate in this file is incomplete, or not in PEM form")),
     }
+    if certificates.is_empty() {
+        let reason =
+            "this file contains no certificate in PEM form; `openssl x509` and `openssl pkcs12` convert others";
+        return Err(TlsError::content(path, reason));
+    }
+    Ok(certificates)
 }

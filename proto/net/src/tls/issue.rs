@@ -18,7 +18,7 @@ use time::{Duration, OffsetDateTime};
 
 use super::error::TlsError;
 use super::fields::{CA_NAME, LOCAL_HOSTS};
-use super::files::{read_roots, read_text};
+use super::files::{read_pem, read_roots};
 use super::verify::is_trusted;
 
 /// How long a certificate of a node or client is valid.
@@ -106,7 +106,8 @@ fn base_params(name: &str, valid_for: Duration) -> CertificateParams {
 
 fn alternative_name(address: &str) -> Result<SanType, TlsError> {
     let wrong = || TlsError::Subject(format!("{address:?} is neither a host name nor an IP address"));
-    if let Ok(ip) = address.parse::<IpAddr>() {
+    let in_brackets = address.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    if let Ok(ip) = in_brackets.unwrap_or(address).parse::<IpAddr>() {
         return Ok(SanType::IpAddress(ip));
     }
     let is_host = |c: char| c.is_ascii_alphanumeric() || "-.*".contains(c);
@@ -176,8 +177,7 @@ fn authority(folder: &Path) -> Result<Issuer<'static, KeyPair>, TlsError> {
     let failed = |error: rcgen::Error| TlsError::content(&key, error.to_string());
     match (certificate.exists(), key.exists()) {
         (true, true) => {
-            let text = read_text(&key).map_err(TlsError::file(&key))?;
-            let pair = KeyPair::from_pem(&text);
+            let pair = KeyPair::from_pem(&read_pem(&key)?.concat());
             let pair = pair.map_err(|_| TlsError::content(&key, "this file contains no key that `broky cert` made"))?;
             Ok(Issuer::new(params, pair))
         }

@@ -23,6 +23,7 @@ mod forwarded;
 mod issue;
 #[cfg(feature = "node")]
 mod node;
+mod pem;
 mod stream;
 #[cfg(feature = "node")]
 mod verify;
@@ -42,6 +43,7 @@ pub use folder::NodeFiles;
 pub use issue::{Issued, Subject, issue};
 #[cfg(feature = "node")]
 pub use node::NodeTls;
+pub use pem::{DamagedPem, pem_blocks};
 pub use stream::{Detached, Stream, begins_with_tls};
 #[cfg(feature = "node")]
 pub use verify::Users;
