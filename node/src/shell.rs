@@ -86,7 +86,9 @@ impl Shell {
             let address = admin.address.clone();
             let admin = Arc::new(admin);
             let _backlogs = AbortOnDrop(spawn(backlogs::serve(admin.clone(), errands)));
-            let serving = spawn(admin::serve(admins, admin.clone()));
+            // The admin port of a temporary node would show a saved file to other users.
+            let is_temporary = self.saved.as_ref().is_some_and(|saved| saved.ancestor().is_some());
+            let serving = spawn(admin::serve((!is_temporary).then_some(admins), admin.clone()));
             let _health = AbortOnDrop(spawn(self.standard.clone().keep_fresh()));
             let _permissions = AbortOnDrop(spawn(access::keep_fresh(self.config.access.clone())));
             let _fresh = self.config.tls.clone().map(|tls| AbortOnDrop(spawn(keep_fresh(tls, address))));

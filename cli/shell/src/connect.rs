@@ -15,7 +15,7 @@ use broky_client::{
     TokenFile,
 };
 
-use super::exit::{FAILED, UNAVAILABLE, USAGE, fail};
+use super::exit::{FAILED, Failure, UNAVAILABLE, USAGE, fail};
 use super::units::parse_seconds;
 use crate::say;
 
@@ -169,7 +169,7 @@ impl From<SubscribeError> for Refusal {
         match error {
             SubscribeError::Connect(error) => error.into(),
             SubscribeError::Open(error) if error.is_retryable() => Self::Passing(error.to_string()),
-            error => Self::Final(fail(FAILED, error)),
+            error => Self::Final(Failure { code: FAILED, error: error.into() }.into()),
         }
     }
 }

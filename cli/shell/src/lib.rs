@@ -15,6 +15,7 @@ pub mod outflow;
 pub mod platform;
 pub mod printable;
 pub mod process_tree;
+pub mod replacement;
 pub mod runtime;
 pub mod say;
 pub mod settings;

@@ -4,9 +4,12 @@ use std::collections::BTreeSet;
 use std::future::ready;
 use std::time::Duration;
 
-use broky_client::{Client, GroupChangeError, JobId, JobPage, Jobs, MessageView, ResumeToken, Start, SubscribeOptions};
+use broky_client::{
+    Client, ErrorCode, GroupChangeError, JobId, JobPage, Jobs, MessageView, ResumeToken, Start, SubscribeError,
+    SubscribeOptions,
+};
 use broky_proto::resume::{decode_token, encode_token};
-use broky_proto::system::{GROUP_RECORDS, ROSTER};
+use broky_proto::system::{GROUP_RECORDS, KAFKA_POSITIONS, ROSTER};
 use broky_proto::v1::Resume;
 use broky_shell::connect::{NodeFlags, Refusal, connect};
 use broky_shell::exit::{Failure, UNAVAILABLE, fail};
@@ -45,6 +48,21 @@ pub(super) fn is_unavailable(error: &anyhow::Error) -> bool {
 /// The pattern that matches one record of each group.
 pub(super) fn rosters() -> Bytes {
     format!("{GROUP_RECORDS}*/{ROSTER}").into()
+}
+
+/// Lets `read` save the positions of the Kafka source, unless the user may not read them.
+///
+/// Call this before reading other data. A source that continues at an earlier position repeats records, but skips none.
+pub(super) async fn kafka_positions<T>(read: impl AsyncFnOnce(&[Bytes]) -> anyhow::Result<T>) -> anyhow::Result<()> {
+    let Err(error) = read(&[format!("{KAFKA_POSITIONS}/*").into()]).await else { return Ok(()) };
+    let cause = error.downcast_ref::<Failure>().map_or(&error, |failure| &failure.error);
+    match cause.downcast_ref() {
+        Some(SubscribeError::Refused { code: ErrorCode::Denied, reason }) => {
+            say!("broky: if you use the Kafka source, the backup lacks its positions: {reason}");
+            Ok(())
+        }
+        _ => Err(error),
+    }
 }
 
 /// The name of the group that has a record with this key.

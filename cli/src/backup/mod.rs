@@ -16,14 +16,14 @@ mod saved_file;
 mod side;
 mod survivors;
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, IsTerminal as _};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 
 use anyhow::Context as _;
 use broky_flags::backup as args;
 use broky_shell::exit::{INTERRUPTED, IO_ERROR, OrExit as _, UNAVAILABLE, USAGE, fail};
+use broky_shell::replacement::Replacement;
 use broky_shell::runtime::block_on;
 use broky_shell::say;
 use broky_shell::signals::Signals;
@@ -32,7 +32,7 @@ use self::args::BackupArgs;
 use self::cluster::{Cluster, is_unavailable};
 use self::draft::Draft;
 use self::entry::Summary;
-use self::replace::{replace, with_suffix};
+use self::replace::replace;
 
 pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
     if args.file.as_os_str() == "-" {
@@ -46,15 +46,15 @@ pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
     if fs::metadata(&args.file).is_ok_and(|it| !it.is_file()) {
         return Err(fail(USAGE, format!("{} is no regular file; for a pipe, use -", args.file.display())));
     }
-    let draft = with_suffix(&args.file, &format!("{}.tmp", std::process::id()));
-    let file = written(OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft))?;
-    let outcome = until_signal(save(args, file)).and_then(|summary| {
-        say!("saved {summary}");
-        let path = if summary.lacks.is_empty() { args.file.clone() } else { with_suffix(&args.file, "partial") };
-        replace(&draft, &path, &summary, args.replace)?;
-        check_complete(&summary, path.display())
-    });
-    outcome.inspect_err(|_| drop(fs::remove_file(&draft)))
+    let (mut draft, file) = written(Replacement::begin(&args.file, 0o600))?;
+    let summary = until_signal(save(args, file))?;
+    say!("saved {summary}");
+    if !summary.lacks.is_empty() {
+        draft.divert("partial");
+    }
+    let path = draft.target().to_owned();
+    replace(draft, &summary, args.replace)?;
+    check_complete(&summary, path.display())
 }
 
 fn check_complete(summary: &Summary, name: impl std::fmt::Display) -> anyhow::Result<()> {

@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use broky_node::checked_file::Reader;
+use broky_shell::replacement::{Replacement, with_suffix};
 use broky_shell::say;
 
 use super::entry::{Entry, KIND, Summary};
@@ -23,15 +24,16 @@ enum Earlier {
     Stays,
 }
 
-/// Renames the backup `draft` to `path`. With `is_forced`, an earlier file never stays under that name.
-pub(super) fn replace(draft: &Path, path: &Path, new: &Summary, is_forced: bool) -> anyhow::Result<()> {
+/// Gives the backup `draft` the name of its target. With `is_forced`, an earlier file never stays under that name.
+pub(super) fn replace(mut draft: Replacement, new: &Summary, is_forced: bool) -> anyhow::Result<()> {
+    let path = &draft.target().to_owned();
     let old = match summary_of(path) {
         Ok(old) => old,
         Err(error) if error.raw_os_error().is_some() && error.kind() != io::ErrorKind::NotFound => {
             return written(Err(io::Error::other(format!("{} cannot be read: {error}", path.display()))));
         }
         // There is no earlier file, or no restore would accept it.
-        Err(_) => return written(rename(draft, path)),
+        Err(_) => return written(finish(draft)),
     };
     match fate(&old, new, is_forced) {
         Earlier::Replaced => {}
@@ -40,8 +42,9 @@ pub(super) fn replace(draft: &Path, path: &Path, new: &Summary, is_forced: bool)
             say!("broky: the earlier backup may have data that the cluster has lost; it is now {}", archive.display());
         }
         Earlier::Stays => {
-            let other = with_suffix(path, "after-loss");
-            written(rename(draft, &other))?;
+            draft.divert("after-loss");
+            let other = draft.target().to_owned();
+            written(finish(draft))?;
             anyhow::bail!(
                 "{} is not replaced: it has {old}, from before a loss or from another cluster. The new backup is {}. \
                  Restore the earlier one, or use --replace",
@@ -50,13 +53,7 @@ pub(super) fn replace(draft: &Path, path: &Path, new: &Summary, is_forced: bool)
             );
         }
     }
-    written(rename(draft, path))
-}
-
-pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(format!(".{suffix}"));
-    name.into()
+    written(finish(draft))
 }
 
 fn fate(old: &Summary, new: &Summary, is_forced: bool) -> Earlier {
@@ -92,9 +89,10 @@ fn archive(path: &Path) -> io::Result<PathBuf> {
     fs::hard_link(path, &name).or_else(|_| fs::rename(path, &name)).map(|()| name)
 }
 
-fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    fs::rename(from, to)?;
+fn finish(draft: Replacement) -> io::Result<()> {
+    let folder = draft.target().with_file_name(".");
+    draft.finish()?;
     // Not every folder can be opened or synchronized, and the file itself is on the disk.
-    let _ = File::open(to.with_file_name(".")).and_then(|folder| folder.sync_all());
+    let _ = File::open(folder).and_then(|folder| folder.sync_all());
     Ok(())
 }

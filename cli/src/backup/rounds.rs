@@ -19,7 +19,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::args::BackupArgs;
-use super::cluster::{Cluster, Replay, is_unavailable};
+use super::cluster::{Cluster, Replay, is_unavailable, kafka_positions};
 use super::draft::Draft;
 use super::entry::{Source, identity, listed_job, unread_job};
 
@@ -80,6 +80,10 @@ async fn probe(cluster: &Cluster<'_>, args: &BackupArgs) -> anyhow::Result<Subsc
 
 impl Rounds<'_> {
     async fn run(&mut self) -> anyhow::Result<()> {
+        if self.args.is_all() {
+            let write = |value: &MessageView<'_>| self.draft.add_value(Message::decode(value.encoded())?);
+            kafka_positions(async |patterns| self.cluster.values(patterns, write).await).await?;
+        }
         let mut values_at = self.all_values().await?;
         let mut lacking = Vec::new();
         for _ in 0..TRAILS_MAX {

@@ -21,7 +21,7 @@ use prost::Message as _;
 use tokio::time::timeout;
 
 use super::args::BackupArgs;
-use super::cluster::{Cluster, group_of, rosters};
+use super::cluster::{Cluster, group_of, kafka_positions, rosters};
 use super::draft::Draft;
 use super::entry::{Selection, Source};
 use super::side::known_map;
@@ -54,6 +54,9 @@ pub(super) async fn read(
     let (survivors, members) = Survivors::find(cluster, only).await;
     let Some(summary) = survivors.nodes.first().and_then(|node| node.shards.first()) else { return Ok(None) };
     let vbuckets = VBucketCount::new(summary.vbuckets).context("a node has sent an invalid number of vbuckets")?;
+    if args.is_all() {
+        kafka_positions(async |patterns| survivors.values(patterns, |stored| draft.add_value(stored)).await).await?;
+    }
     survivors.values(&args.patterns(), |stored| draft.add_value(stored)).await?;
     let mut names: BTreeSet<_> = args.group.iter().cloned().collect();
     if args.is_all() {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use broky_shell::exit::{IO_ERROR, OrExit as _};
+use broky_shell::replacement::{Replacement, with_suffix};
 use broky_shell::say;
 use bytes::Bytes;
 
@@ -17,7 +18,7 @@ use super::args::Chunk;
 /// not overwrite its own input.
 pub(super) struct FailedFile {
     path: PathBuf,
-    temporary: PathBuf,
+    new: Replacement,
     out: BufWriter<File>,
     /// Bytes between two messages, the same as in stdin.
     separator: &'static [u8],
@@ -34,13 +35,11 @@ impl FailedFile {
     /// # Errors
     /// When the file cannot be written.
     pub(super) fn create(path: &Path, chunk: Chunk) -> anyhow::Result<Self> {
-        let mut name = path.file_name().unwrap_or_default().to_owned();
-        name.push(format!(".{}.tmp", std::process::id()));
-        let temporary = path.with_file_name(name);
-        let file = File::create(&temporary).with_context(|| format!("cannot write {}", path.display()));
+        let begun = Replacement::begin(path, 0o666).with_context(|| format!("cannot write {}", path.display()));
+        let (new, file) = begun.or_exit(IO_ERROR)?;
         let separator: &[u8] = if chunk == Chunk::Lines { b"\n" } else { b"" };
-        let out = BufWriter::new(file.or_exit(IO_ERROR)?);
-        Ok(Self { path: path.to_owned(), temporary, out, separator, messages: 0, too_long: 0, error: None })
+        let out = BufWriter::new(file);
+        Ok(Self { path: path.to_owned(), new, out, separator, messages: 0, too_long: 0, error: None })
     }
 
     /// Writes a message to the file, unchanged. `None` stands for a message that was too long to keep in memory, and
@@ -65,7 +64,7 @@ impl FailedFile {
         let written = self.error.take().map_or(Ok(()), Err).and_then(|()| self.out.flush());
         let lacks_input = !is_all_read || self.too_long > 0;
         let kept = written.and_then(|()| if lacks_input { self.keep_input() } else { Ok(()) });
-        let named = kept.and_then(|()| fs::rename(&self.temporary, &self.path));
+        let named = kept.and_then(|()| self.new.finish());
         named.with_context(|| format!("cannot write {}", self.path.display())).or_exit(IO_ERROR)?;
         let (path, messages, too_long) = (self.path.display(), self.messages, self.too_long);
         if is_quiet && messages + too_long == 0 {
@@ -85,8 +84,8 @@ impl FailedFile {
         let has_content = fs::metadata(&self.path).is_ok_and(|file| file.is_file() && file.len() > 0);
         let is_other_file = stdin_metadata().is_ok_and(|stdin| stdin.is_file()) && !is_stdin(&self.path);
         if has_content && !is_other_file {
-            let old = self.temporary.with_extension("old");
-            fs::rename(&self.path, &old)?;
+            let old = with_suffix(self.new.target(), &format!("{}.old", std::process::id()));
+            fs::rename(self.new.target(), &old)?;
             say!("broky: the previous content of {} is kept as {}", self.path.display(), old.display());
         }
         Ok(())
@@ -101,12 +100,4 @@ pub(super) fn is_stdin(path: &Path) -> bool {
 
 fn stdin_metadata() -> io::Result<fs::Metadata> {
     File::from(io::stdin().as_fd().try_clone_to_owned()?).metadata()
-}
-
-impl Drop for FailedFile {
-    fn drop(&mut self) {
-        // Remove the temporary file, in case `finish` has not renamed it. After the rename this call fails, so ignore
-        // the error.
-        let _ = fs::remove_file(&self.temporary);
-    }
 }

@@ -27,6 +27,7 @@ mod notices;
 mod open_files;
 mod pipes;
 mod position;
+mod private_files;
 mod requests;
 mod saved_files;
 mod scaling;

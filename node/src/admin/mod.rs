@@ -60,8 +60,8 @@ pub(crate) struct Admin {
     pub(crate) readiness: Arc<Readiness>,
 }
 
-/// Serves the requests to the admin port. Never returns.
-pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>) {
+/// Serves the requests to the admin port, if the node has one. Never returns.
+pub(crate) async fn serve(listener: Option<TcpListener>, admin: Arc<Admin>) {
     let port = admin.admin_port.clone();
     let tls = match admin.config.tls.clone() {
         Some(tls) if admin.tls().is_some() => Tls::Required(tls),
@@ -72,6 +72,7 @@ pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>) {
     let _keeping =
         [spawn(keep_history(admin.clone())), spawn(keep_recording(admin.clone())), spawn(keep_watching(admin.clone()))]
             .map(AbortOnDrop);
+    let Some(listener) = listener else { return std::future::pending().await };
     let routes = routes::routes(&admin);
     let guard = Arc::new(Admission { hosts: foreign::Hosts::new(&admin), admin });
     broky_admin::serve(listener, tls, port, guard, routes).await;

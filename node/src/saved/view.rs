@@ -2,13 +2,17 @@
 //!
 //! The node founds a cluster with the id of the file's cluster, and with higher lineages and epochs. So each copy in the file is the
 //! best one that a loss has left, and the usual recovery continues from it. The file stays unchanged.
+//!
+//! **Invariant:** other users of the machine cannot read the node. It demands certificates of clients and peers, and has no admin port.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::num::NonZeroU16;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
+use broky_net::tls::NodeTls;
 use broky_proto::id::VBucketCount;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 
@@ -23,21 +27,21 @@ pub fn is_saved_file(path: &Path) -> bool {
     path.is_file() && has_magic(path)
 }
 
-/// Starts a node with the contents of a saved file, on free loopback ports.
+/// Starts a node with the contents of a saved file, on free loopback ports. Only the caller may have certificates of the CA in `tls`.
 ///
 /// # Errors
 /// [`StartError::Saved`] when the file is damaged, newer, or cut within its core.
 ///
 /// # Panics
 /// When called within a tokio runtime, because a node starts its own runtime.
-pub fn serve_saved_file(path: &Path) -> Result<Node, StartError> {
+pub fn serve_saved_file(path: &Path, tls: NodeTls) -> Result<Node, StartError> {
     let failed = |source| StartError::Saved { path: path.to_owned(), source };
     let file = SavedFile::check(path).map_err(failed)?;
-    let config = config_for(&file).ok_or_else(|| failed(io::Error::other("its header is invalid")))?;
+    let config = config_for(&file, tls).ok_or_else(|| failed(io::Error::other("its header is invalid")))?;
     Node::begin_with(config, Some(Saved::view(file)))?.until_started()
 }
 
-fn config_for(file: &SavedFile) -> Option<NodeConfig> {
+fn config_for(file: &SavedFile, tls: NodeTls) -> Option<NodeConfig> {
     let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let shards = NonZeroU16::new(file.header.sections.try_into().ok()?)?;
     // The copies of a node are spread over the whole ring, so the highest one is in its upper half.
@@ -53,6 +57,7 @@ fn config_for(file: &SavedFile) -> Option<NodeConfig> {
         shards: Some(shards),
         stop_timeout: Duration::ZERO,
         publishes_events: false,
+        tls: Some(Arc::new(tls)),
         ..NodeConfig::new("saved")
     })
 }
