@@ -21,8 +21,9 @@ pub struct FanoutArgs {
     /// copy.
     #[arg(long, value_name = "T")]
     pub topic: String,
-    /// The address that service instances connect to.
-    #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:4987", value_parser = parse_listen)]
+    /// The address that service instances connect to. 0.0.0.0:4987 admits instances of other machines; the protocol has
+    /// neither passwords nor encryption.
+    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:4987", value_parser = parse_listen)]
     pub listen: SocketAddr,
     /// Nodes to connect to: host:port, separated by commas. By default, fanout runs its own node, and stops that node
     /// on exit. It then shares nothing with other daemons.

@@ -36,6 +36,13 @@ fn one_instance_gets_every_record() {
     node.stop();
 }
 
+/// The protocol has no passwords. A daemon on the default port could disturb other programs, so this test reads the help.
+#[test]
+fn default_address_is_on_loopback() {
+    let help = crate::process::run(&["fanout", "--help"]).with_code(0).text();
+    assert!(help.contains("127.0.0.1:4987]"), "{help}");
+}
+
 /// An instance sees the partition and the offset of a record that came from Kafka.
 #[test]
 fn record_from_kafka_keeps_its_partition_and_offset() {
