@@ -26,7 +26,7 @@ const COLUMNS: [Column<Group>; 14] = [
     ("scheduled", Align::Right, |group| show_scheduled(&group.report)),
     ("acked", Align::Right, |group| group.report.acked_messages.to_string()),
     ("again", Align::Right, |group| group.report.redelivered_messages.to_string()),
-    ("dead", Align::Right, show_dead),
+    ("dead", Align::Right, |group| dead(&group.report).to_string()),
     ("lost", Align::Right, |group| show_lost(&group.report)),
     ("patterns", Align::Left, |group| group.report.patterns.join(" ")),
     ("members", Align::Left, show_members),
@@ -104,9 +104,9 @@ fn show_members(OnNode { report: group, .. }: &Group) -> String {
 }
 
 /// The dead letters that the group keeps, or those that it has pushed to its key.
-fn show_dead(OnNode { report: group, .. }: &Group) -> String {
+pub(crate) fn dead(group: &GroupReport) -> u64 {
     let has_key = group.options.get("dead_letter_key").is_some_and(|key| !key.is_empty());
-    if has_key { group.dead_letters } else { group.dead_messages }.to_string()
+    if has_key { group.dead_letters } else { group.dead_messages }
 }
 
 /// The number of lost messages. A `?` marks gaps of unknown length.

@@ -17,7 +17,7 @@ use rustix::termios::tcgetwinsize;
 use super::admin::get_within;
 use super::args::TopArgs;
 use super::connections::{TOP_ROWS, show_connections_and_values, show_pushers};
-use super::groups::{show_scheduled, show_waiting};
+use super::groups::{dead, show_scheduled, show_waiting};
 use super::status::state;
 use super::subscribers::{SHORT_COLUMNS, show_age};
 
@@ -185,7 +185,7 @@ fn show_groups(overview: &Overview, before: Option<&Overview>, width: usize) -> 
         ("members", Align::Right, |row| row.group.members.len().to_string()),
         ("in/s", Align::Right, |row| rate(Some(row.group), row.before, |group| group.received_messages)),
         ("acked/s", Align::Right, |row| rate(Some(row.group), row.before, |group| group.acked_messages)),
-        ("dead", Align::Right, |row| show_count(row.group.dead_letters)),
+        ("dead", Align::Right, |row| show_count(dead(row.group))),
         ("backlog", Align::Right, |row| show_bytes(row.group.backlog_bytes)),
         ("scheduled", Align::Right, |row| show_scheduled(row.group)),
     ];

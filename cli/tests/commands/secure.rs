@@ -50,6 +50,23 @@ fn node_without_tls_names_a_peer_with_tls() {
 }
 
 #[test]
+fn status_names_a_mismatch_of_tls_in_both_directions() {
+    let folder = Folder::new();
+    let plain = ServedNode::start();
+    let secure = folder.serve(&[]);
+    let with_tls = ["--name", "n1", "--tls", folder.path(), "--join", &plain.peers];
+    let without = ["--name", "other", "--join", &secure.peers];
+    for (flags, cause) in [(&with_tls[..], "does not use TLS"), (&without[..], "requires TLS")] {
+        let node = ServedNode::spawn(&lone_node(flags));
+        until(cause, || {
+            let outlook = &crate::admin::report(&node.admin, "/overview")?["outlook"];
+            let says = |field: &str, words: &str| outlook[field].as_str().is_some_and(|text| text.contains(words));
+            (says("summary", cause) && says("action", "first repair TLS")).then_some(())
+        });
+    }
+}
+
+#[test]
 fn wrong_tls_settings_end_a_push_without_a_retry() {
     let (ours, theirs) = (Folder::new(), Folder::new());
     let (secure, plain) = (ours.serve(&[]), ServedNode::start());

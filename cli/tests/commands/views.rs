@@ -4,10 +4,14 @@ use serde_json::Value;
 
 use crate::admin::{get, json, metric};
 use crate::node::ServedNode;
-use crate::process::until;
+use crate::process::{Process, until};
 
 fn text(node: &ServedNode, args: &[&str]) -> String {
     node.operate(args).with_code(0).text()
+}
+
+fn failing_worker(node: &ServedNode, flags: &[&str]) -> Process {
+    Process::start(node.command(&["work", "mail"]).args(flags).args(["--", "/bin/sh", "-c", "exit 1"]))
 }
 
 #[test]
@@ -30,6 +34,36 @@ fn all_views_show_the_lag_of_a_group_and_hide_its_subscription() {
     assert!(explained.contains("mail: 500 messages behind") && !explained.contains("group mail"), "{explained}");
     assert_eq!(json(&["subscribers"], &node.admin)["subscribers"], serde_json::json!([]));
     node.stop();
+}
+
+#[test]
+fn top_counts_only_the_dead_letters_that_a_queue_has() {
+    let node = ServedNode::start();
+    let _worker = failing_worker(&node, &["--max-attempts", "1"]);
+    node.until_members(1);
+    node.push_lines("mail", b"a\n");
+    node.until_group("dead_messages", 1);
+    node.run(&["jobs", "mail", "--state", "dead", "--delete"]).wait().with_code(0);
+    node.until_group("dead_messages", 0);
+    let top = text(&node, &["top", "--once"]);
+    let row = top.lines().find(|line| line.starts_with("mail ")).unwrap();
+    assert_eq!(row.split_whitespace().nth(6), Some("0"), "{top}");
+}
+
+#[test]
+fn query_for_keda_omits_jobs_that_await_a_retry() {
+    let node = ServedNode::start();
+    let _worker = failing_worker(&node, &["--backoff", "1h", "--backoff-max", "1h"]);
+    node.until_members(1);
+    node.push_lines("mail", b"a\n");
+    node.until_group("delayed_messages", 1);
+    let page = include_str!("../../../docs/kubernetes.md");
+    let query = page.lines().find_map(|line| line.trim().strip_prefix("query: max(")?.strip_suffix(')')).unwrap();
+    let term = |text: &str| match text.strip_prefix('-') {
+        Some(name) => -metric(&node.admin, name),
+        None => metric(&node.admin, text),
+    };
+    assert_eq!(query.replace(" - ", " + -").split(" + ").map(term).sum::<f64>(), 0.0);
 }
 
 #[test]

@@ -57,9 +57,7 @@ fn describe(error: &CallError) -> String {
         CallError::Dial(DialError::Reply(Reply::Version(version))) => {
             format!("speaks version {version} of the peer protocol, this node another one")
         }
-        CallError::Dial(DialError::Reply(Reply::Encrypted)) => "requires TLS, and this node has no --tls".to_owned(),
-        CallError::Dial(DialError::Tls(error)) => format!("accepts no TLS connection from this node: {error}"),
-        CallError::Dial(error) => format!("cannot be reached: {error}"),
+        CallError::Dial(error) => error.tls_fault().unwrap_or_else(|| format!("cannot be reached: {error}")),
         CallError::Status(status) => format!("refuses the call: {}", status.message()),
     }
 }

@@ -1,7 +1,8 @@
 //! Connects to a peer: opens a TCP connection, identifies this process with a [`Hello`], and starts HTTP/2.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use thiserror::Error;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tonic::body::Body;
 
 use super::carry::FOR_DATA;
@@ -22,12 +24,15 @@ use super::data_links::DataLinks;
 use super::locations::Locations;
 use super::patience::Patience;
 use crate::host::{BoxFuture, Connection, Dialled, connect, into_stream};
+use crate::sync::lock;
 use crate::timing;
 
 /// Interval of the HTTP/2 pings that detect a dead connection. The pings are only a fallback, because requests have
 /// their own, shorter timeouts.
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
 const WINDOW_BYTES: u32 = 4 << 20;
+/// The status names a fault of TLS for this time after the latest dial.
+const TLS_FAULT_KEPT: Duration = Duration::from_secs(15);
 
 /// Why a peer cannot be reached.
 #[derive(Debug, Error)]
@@ -62,6 +67,15 @@ impl DialError {
     /// process does.
     pub fn is_gone(&self) -> bool {
         matches!(self, Self::Refused | Self::Reply(Reply::NotMe))
+    }
+
+    /// Describes how the peer's TLS settings differ, in words that follow its address. `None` for other errors.
+    pub(crate) fn tls_fault(&self) -> Option<String> {
+        match self {
+            Self::Reply(Reply::Encrypted) => Some("requires TLS, and this node has no --tls".to_owned()),
+            Self::Tls(error) => Some(format!("accepts no TLS connection from this node: {error}")),
+            _ => None,
+        }
     }
 }
 
@@ -139,6 +153,8 @@ impl tower_service::Service<Request<Body>> for Link {
 pub struct Dialler {
     /// The certificate of this node. `None` when the connections between nodes use no TLS.
     tls: Option<Arc<NodeTls>>,
+    /// The addresses whose latest dial has failed in TLS, each with the time and the cause.
+    tls_faults: Arc<Mutex<BTreeMap<String, (Instant, String)>>>,
     pub(crate) locations: Arc<Locations>,
     pub(crate) patience: Patience,
     /// The workers add their replication links here.
@@ -148,6 +164,19 @@ pub struct Dialler {
 impl Dialler {
     pub(crate) fn new(tls: Option<Arc<NodeTls>>) -> Self {
         Self { tls, ..Self::default() }
+    }
+
+    /// A sentence for each address that this node cannot use because of TLS.
+    pub(crate) fn tls_faults(&self) -> Vec<String> {
+        let faults = lock(&self.tls_faults);
+        let recent = faults.iter().filter(|(_, (at, _))| at.elapsed() < TLS_FAULT_KEPT);
+        recent.map(|(address, (_, fault))| format!("{address} {fault}")).collect()
+    }
+
+    fn note_tls_fault(&self, address: &str, fault: Option<String>) {
+        let mut faults = lock(&self.tls_faults);
+        faults.retain(|known, (at, _)| known != address && at.elapsed() < TLS_FAULT_KEPT);
+        faults.extend(fault.map(|fault| (address.to_owned(), (Instant::now(), fault))));
     }
 
     /// The time limit for connecting to `address`. It is `usual`, or longer while that peer answers slowly.
@@ -215,7 +244,10 @@ impl Dialler {
         loop {
             let location = self.locations.of(address);
             tokio::select! {
-                greeted = self.greet_either(address, location.as_deref(), hello) => return greeted,
+                greeted = self.greet_either(address, location.as_deref(), hello) => {
+                    self.note_tls_fault(address, greeted.as_ref().err().and_then(DialError::tls_fault));
+                    return greeted;
+                }
                 () = self.locations.moved(address, location.as_deref()) => {}
             }
         }

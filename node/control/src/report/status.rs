@@ -54,6 +54,9 @@ pub struct ClusterStatus {
     /// The names of the nodes whose addresses do not answer, while the other voters are no majority.
     #[serde(default)]
     pub awaited_voters: Vec<String>,
+    /// A sentence for each address of a peer that this node cannot use because of TLS.
+    #[serde(default)]
+    pub tls_faults: Vec<String>,
     /// The name of this node's generation. Empty without a cluster, and for a node of version 0.5.0 or older.
     #[serde(default)]
     pub generation: String,
@@ -175,6 +178,7 @@ impl Control {
             risks: Some(risks(&map, &raft.voters)),
             raft,
             awaited_voters: if is_current { Vec::new() } else { self.0.forming.succession().awaited() },
+            tls_faults: self.0.peers.dialler().tls_faults(),
             generation: self.0.node.generation().map(split::name_of).unwrap_or_default(),
             split: self.0.forming.sides(),
             level: map.level().0,

@@ -79,6 +79,19 @@ pub(super) fn add_silent_holders(outlook: &mut Outlook, map: &ClusterMap, answer
     }
 }
 
+/// Names a mismatch of TLS, because the usual advice does not help while it lasts.
+pub(super) fn add_tls_faults(outlook: &mut Outlook, cluster: &ClusterStatus) {
+    if cluster.tls_faults.is_empty() || outlook.state == "well" {
+        return;
+    }
+    outlook.summary += &format!("; {}", cluster.tls_faults.join("; "));
+    outlook.action = format!(
+        "first repair TLS: all nodes need valid certificates of one CA, or none may have --tls. To turn TLS on or off, restart \
+         all nodes together. If the state remains: {}",
+        outlook.action
+    );
+}
+
 fn outlook(state: &str, summary: impl Into<String>, data: &str, action: impl Into<String>) -> Outlook {
     Outlook {
         state: state.to_owned(),

@@ -178,6 +178,7 @@ impl Admin {
         let mut recovery = Recovery::sum(answers.into_iter().filter_map(|(_, answer)| answer));
         recovery.finished = finished(&map, self.hub.losses.unrecorded(map.losses()), &recovery);
         let mut outlook = outlook::judge(&map, cluster, &recovery);
+        outlook::add_tls_faults(&mut outlook, cluster);
         // The other states have their own words for missing copies. Nodes before 0.6.0 never answer.
         if cluster.is_current && cluster.leaderless == 0 && map.level() >= Level::SHARING {
             outlook::add_silent_holders(&mut outlook, &map, &answering_processes(&map, &shortages));
