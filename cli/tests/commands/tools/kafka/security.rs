@@ -142,12 +142,13 @@ fn password_file_can_come_from_any_editor() {
     let (kafka, target) = (with_account(Kafka::start(), account()), Target::start());
     let windows = format!("\u{feff}{PASSWORD}\r\n");
     let utf16 = |bytes: fn(u16) -> [u8; 2]| windows.encode_utf16().flat_map(bytes).collect();
-    let (bare, unix) = (PASSWORD.into(), format!("{PASSWORD}\n").into());
+    let (bare, unix) = (PASSWORD.into(), format!("{PASSWORD}\n  \n").into());
     for content in [bare, unix, windows.clone().into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
         let source = log_in_with_file(&target, &kafka, &file("editors", content));
         target.expect_only_new_records(&kafka);
         terminate(source);
     }
+    log_in_with_file(&target, &kafka, &file("blank", format!("{PASSWORD} \n"))).until_said("ends with a blank");
 }
 
 #[test]

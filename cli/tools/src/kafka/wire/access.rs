@@ -8,6 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use broky_flags::kafka::{AccessArgs, Mechanism};
 use broky_net::tls::{ClientTls, read_text};
 use broky_shell::exit::{CONFIG, NO_INPUT, OrExit as _, USAGE, fail};
+use broky_shell::say;
 
 const PASSWORD_VARIABLE: &str = "BROKY_KAFKA_PASSWORD";
 
@@ -38,6 +39,9 @@ impl Access {
         let login = args.kafka_sasl.zip(args.kafka_user.clone()).map(|(mechanism, user)| {
             let file = args.kafka_password_file.clone();
             let password = file.as_deref().map_or_else(read_variable, read_file)?;
+            if password.trim() != password {
+                say!("kafka: the password begins or ends with a blank, which counts as part of it");
+            }
             anyhow::Ok(Login { mechanism, user, file, password: Mutex::new(password) })
         });
         Ok(Self { tls: tls.transpose().or_exit(CONFIG)?, login: login.transpose()? })
@@ -72,13 +76,14 @@ fn read_file(path: &Path) -> anyhow::Result<String> {
     password_in(&text).map_err(|fault| fail(CONFIG, format!("{flag} {} {fault}", path.display())))
 }
 
-/// Removes the line ends around a password. Blanks belong to the password.
+/// Removes the line ends and the blank lines around a password. The blanks in its own line belong to it.
 fn password_in(text: &str) -> Result<String, &'static str> {
-    match text.trim_start_matches('\u{feff}').trim_matches(['\r', '\n', '\u{1a}']) {
-        "" => Err("is empty"),
-        text if text.contains(['\0', char::REPLACEMENT_CHARACTER]) => Err("is not text in UTF-8"),
-        text if text.contains(['\r', '\n']) => Err("has several lines; it must hold the password alone"),
-        text => Ok(text.to_owned()),
+    let lines = text.trim_start_matches('\u{feff}').split(['\r', '\n', '\u{1a}']);
+    match Vec::from_iter(lines.filter(|line| !line.trim().is_empty())).as_slice() {
+        [] => Err("is empty"),
+        _ if text.contains(['\0', char::REPLACEMENT_CHARACTER]) => Err("is not text in UTF-8"),
+        [password] => Ok((*password).to_owned()),
+        _ => Err("has several lines; it must hold the password alone"),
     }
 }
 
