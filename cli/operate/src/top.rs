@@ -1,7 +1,7 @@
 //! `broky top`: shows the cluster on one screen, and updates it each second.
 
 use std::fmt::Write as _;
-use std::io::{self, IsTerminal as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -9,7 +9,7 @@ use broky_node::json::{ClusterStatus, GroupReport, LoadReport, NodeOverview, Nod
 use broky_shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
 use broky_shell::printable::printable;
 use broky_shell::signals::{Ending, Signals};
-use broky_shell::stdio::print;
+use broky_shell::stdio::{Stdout, print};
 use broky_shell::table::{Align, Column, name_order, or_unknown, table};
 use broky_shell::units::{show_bytes, show_count};
 use rustix::termios::tcgetwinsize;
@@ -63,11 +63,15 @@ pub(crate) fn run(args: &TopArgs) -> anyhow::Result<()> {
         return print(&show(&second, load.as_ref(), Some(&first), width)).or_exit(IO_ERROR);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    print(ENTER).or_exit(IO_ERROR)?;
+    draw(ENTER).or_exit(IO_ERROR)?;
     let shown = runtime.block_on(keep_showing(&args.admin));
-    print(LEAVE).or_exit(IO_ERROR)?;
+    draw(LEAVE).or_exit(IO_ERROR)?;
     runtime.shutdown_background();
     shown?.outcome()
+}
+
+fn draw(codes: &str) -> io::Result<()> {
+    Stdout::open()?.raw().write_all(codes.as_bytes())
 }
 
 async fn keep_showing(admin: &str) -> anyhow::Result<Ending> {
@@ -92,7 +96,7 @@ async fn keep_showing(admin: &str) -> anyhow::Result<Ending> {
             Err(error) => format!("{}; retrying. The last answer:\n\n{last}", printable(format!("{error:#}"))),
         };
         let shown: String = text.lines().take(lines).map(|line| format!("{line}{CLEAR_LINE}")).collect();
-        print(&format!("{HOME}{}{CLEAR_REST}", shown.trim_end_matches("\r\n"))).or_exit(IO_ERROR)?;
+        draw(&format!("{HOME}{}{CLEAR_REST}", shown.trim_end_matches("\r\n"))).or_exit(IO_ERROR)?;
         tokio::select! {
             biased;
             ending = signals.next() => return Ok(ending),

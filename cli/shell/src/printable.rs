@@ -4,7 +4,7 @@
 //! the terminal's cursor, forge a line, or reverse the text beside them. [`printable`] shows such characters as escapes.
 //!
 //! `say!`, the log and `table` pass all their text through it. Other output for people must call it for each foreign
-//! text. Data on stdout, such as payloads and JSON, never passes through it.
+//! text. Data on stdout, such as payloads and JSON, passes through [`printable_lines`] when stdout is a terminal.
 //!
 //! Emoji and several scripts need invisible characters. These stay directly after a character that they can modify.
 //!
@@ -45,6 +45,18 @@ pub fn printable(text: impl AsRef<[u8]>) -> String {
             }
         }
         let _ = write!(shown, "{}", chunk.invalid().escape_ascii());
+    }
+    shown
+}
+
+/// Like [`printable`], but keeps tabs and line ends.
+#[must_use]
+pub fn printable_lines(text: &[u8]) -> String {
+    let mut shown = String::new();
+    for part in text.split_inclusive(|byte| matches!(byte, b'\t' | b'\n')) {
+        let end = ["\r\n", "\n", "\t"].into_iter().find(|end| part.ends_with(end.as_bytes())).unwrap_or_default();
+        shown += &printable(part.split_at(part.len() - end.len()).0);
+        shown += end;
     }
     shown
 }

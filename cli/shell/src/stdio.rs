@@ -5,10 +5,12 @@
 //! retry.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal as _, Write};
 use std::os::fd::AsFd;
 
 use rustix::event::{PollFd, PollFlags, poll};
+
+use super::printable::printable_lines;
 
 /// Runs `operation`, a read or write on `file`. After each `WouldBlock` error, waits for the `readiness` events and
 /// retries.
@@ -43,7 +45,12 @@ impl From<ReaderGone> for io::Error {
 }
 
 /// Stdout without the standard library's buffer. That buffer would search all data for line ends, and hold bytes back.
-pub struct Stdout(File);
+///
+/// A terminal gets control characters as escapes, so that no message can control it. Files and pipes get the bytes.
+pub struct Stdout {
+    file: File,
+    escapes: bool,
+}
 
 impl Stdout {
     /// Opens stdout for unbuffered writes.
@@ -51,14 +58,24 @@ impl Stdout {
     /// # Errors
     /// When there is no stdout.
     pub fn open() -> io::Result<Self> {
-        Ok(Self(File::from(io::stdout().as_fd().try_clone_to_owned()?)))
+        Ok(Self { file: io::stdout().as_fd().try_clone_to_owned()?.into(), escapes: io::stdout().is_terminal() })
+    }
+
+    /// Lets a command send its own control codes to a terminal. The command must make all foreign text printable.
+    #[must_use]
+    pub fn raw(self) -> Self {
+        Self { escapes: false, ..self }
     }
 }
 
 impl Write for Stdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut file = &self.0;
-        let written = when_ready(&self.0, PollFlags::OUT, || file.write(bytes));
+        if self.escapes {
+            let mut raw = Self { file: self.file.try_clone()?, escapes: false };
+            return raw.write_all(printable_lines(bytes).as_bytes()).map(|()| bytes.len());
+        }
+        let mut file = &self.file;
+        let written = when_ready(&self.file, PollFlags::OUT, || file.write(bytes));
         written.map_err(|error| if error.kind() == io::ErrorKind::BrokenPipe { ReaderGone.into() } else { error })
     }
 

@@ -66,6 +66,43 @@ fn views_and_the_log_escape_names_while_data_stays_exact() {
     assert!(log.contains(SHOWN) && !log.contains(['\x1b', '\u{202e}']) && !log.contains("\nbroky: done"), "{log:?}");
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn terminal_gets_payloads_as_text() {
+    use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
+
+    use crate::process::{Process, command_after};
+
+    let node = ServedNode::start();
+    node.groups(&["create", "g", "k"]).with_code(0);
+    let payload = "\x1b]0;rød\x07\u{9b}\r\tend\n";
+    node.run(&["push", "k", "--chunk", "whole"]).finish(payload.as_bytes()).with_code(0);
+    let responder = Process::start(node.command(&["reply", "echo"]).args(["--", "/bin/cat"]));
+    responder.until_said("subscribed to");
+    let text = "\\x1b]0;rød\\x07\\u{9b}\\r\tend\r\n";
+    for (args, shown) in [
+        (&["sub", "k", "--last", "1", "--until-end"][..], text),
+        (&["sub", "k", "--last", "1", "--until-end", "--format", "%k\t%p"], text),
+        (&["jobs", "g", "--json"], r"rød\u0007\u{9b}"),
+        (&["sub", "--group", "g", "--count", "1"], text),
+        (&["request", "echo", payload], text),
+        (&["submsg", "t"], text),
+    ] {
+        let screen =
+            std::fs::File::from(openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap());
+        unlockpt(&screen).unwrap();
+        let setup = format!("exec >{}", ptsname(&screen, Vec::new()).unwrap().to_str().unwrap());
+        let process = Process::start(command_after(&setup, args).args(["--server", &node.address]));
+        if args[0] == "submsg" {
+            process.until_said("subscribed to");
+            node.run(&["pubmsg", "t"]).finish(payload.as_bytes()).with_code(0);
+        }
+        let mut line = String::new();
+        BufReader::new(&screen).read_line(&mut line).unwrap();
+        assert!(line.contains(shown), "{args:?}: {line:?}");
+    }
+}
+
 #[test]
 fn own_errors_keep_their_lines() {
     let ended = run(&["serve", "--vbuckets", "3", "--replicas", "0"]).with_code(78);
