@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use broky_client::{Gap, GapReason, Loss};
+use broky_shell::exit::{FAILED, fail};
+
+use super::args::SubArgs;
 
 /// Up to this many gaps with the same reason are reported one by one, unless their size is unknown.
 const SINGLE_MAX: usize = 4;
@@ -15,10 +18,13 @@ pub(super) struct Gaps {
     by_reason: BTreeMap<GapReason, Vec<Gap>>,
     /// Whether the cluster has restarted with a new cluster id and without its messages. Every vbucket then has a gap.
     is_cluster_lost: bool,
+    /// Whether the run has had a gap, also one that is reported.
+    has_any: bool,
 }
 
 impl Gaps {
     pub(super) fn add(&mut self, gap: Gap) {
+        self.has_any = true;
         if gap.is_cluster_lost() {
             self.is_cluster_lost = true;
             return;
@@ -34,13 +40,12 @@ impl Gaps {
     /// Returns the report of the collected gaps, and forgets them.
     pub(super) fn report(&mut self) -> String {
         let mut text = String::new();
-        let Self { by_reason, is_cluster_lost } = std::mem::take(self);
-        if is_cluster_lost {
+        if std::mem::take(&mut self.is_cluster_lost) {
             text.push_str(
                 "broky: the broker was started anew: messages may be lost; the subscription continues live\n",
             );
         }
-        for gaps in by_reason.into_values() {
+        for gaps in std::mem::take(&mut self.by_reason).into_values() {
             let is_listed = gaps.len() <= SINGLE_MAX && gaps.iter().all(|gap| gap.messages().is_some());
             for (first, others) in gaps.chunks(if is_listed { 1 } else { gaps.len() }).filter_map(<[_]>::split_first) {
                 // Writing to a string cannot fail.
@@ -48,6 +53,14 @@ impl Gaps {
             }
         }
         text
+    }
+
+    /// The outcome of a run that ends with `code`. A script takes the success of a bounded run as proof of a whole output.
+    pub(super) fn outcome(&self, args: &SubArgs, code: u8) -> anyhow::Result<u8> {
+        if code == 0 && self.has_any && (args.until_end || args.count.is_some()) {
+            return Err(fail(FAILED, "the output is incomplete, because the subscription had a gap"));
+        }
+        Ok(code)
     }
 }
 

@@ -166,7 +166,7 @@ impl<'a> Session<'a> {
         drained
             .or_else(|error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
             .or_exit(IO_ERROR)?;
-        self.failure.take().map_or(Ok(code), Err)
+        self.failure.take().map_or(self.gaps.outcome(args, code), Err)
     }
 
     async fn drain(&mut self) -> io::Result<()> {

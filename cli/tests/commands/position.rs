@@ -148,3 +148,23 @@ fn what_was_evicted_meanwhile_is_told() {
     second.end_by(Signal::TERM).with_code(0);
     node.stop();
 }
+
+#[test]
+fn bounded_run_fails_once_after_a_gap() {
+    let node = ServedNode::start_with(&["--memory", "16MiB", "--workers", "1"]);
+    let folder = folder("bounded");
+    let sub = |name: &str, flags: &[&str]| {
+        let file = folder.join(name);
+        node.run(&[&["sub", "--position", file.to_str().unwrap(), "--format", "%k"], flags].concat()).wait()
+    };
+    let bounds = ["--until-end", "--count=1"];
+    for name in bounds {
+        sub(name, &["--until-end"]).with_code(0);
+    }
+    node.run(&["push", "k", "--chunk", "raw", "--quiet"]).finish(&vec![0; 32 << 20]).with_code(0);
+    for bound in bounds {
+        let ended = sub(bound, &[bound]).with_code(1).saying("gap: ").saying("the output is incomplete");
+        assert!(ended.stdout.starts_with(b"k"));
+        sub(bound, &[bound]).with_code(0);
+    }
+}

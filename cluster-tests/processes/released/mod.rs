@@ -118,7 +118,7 @@ fn position_is_accepted(release: &str) {
     until("the gap is reported", || reader.stderr().contains("lost)").then_some(()));
     node.push_lines("k", b"new\n");
     assert_eq!(reader.read_line(), "new\n");
-    reader.wait().with_code(0);
+    reader.wait().with_code(1).saying("the output is incomplete");
     node.stop();
 }
 

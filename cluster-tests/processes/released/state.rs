@@ -159,8 +159,10 @@ async fn saved_files_open_whole(release: &str, folder: &str, names: &[&str]) -> 
     let node = &cluster.nodes[0];
     let address = node.address.parse().unwrap();
 
-    let news = node.run(&["sub", "news", "--from", "earliest", "--count", "3"]).finish(b"").with_code(0);
+    let news = node.run(&["sub", "news", "--from", "earliest", "--count", "3"]).finish(b"");
     assert_eq!(news.stdout, b"one\ntwo\nthree\n");
+    // The history of a second generation begins with a loss.
+    assert_eq!(news.code, Some(news.stderr.contains("(lost)").into()), "{}", news.stderr);
     let fields = [&CONTENT[..], &PLACE[..]].concat();
     let values = list(address, "/v1/values?pattern=value.*", "", &written["values"]).await;
     assert_eq!(select(&values, &fields), select(&written["values"], &fields));
