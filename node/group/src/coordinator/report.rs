@@ -135,11 +135,13 @@ impl GroupReport {
     /// The report for a group that is not running. It has only the group's name and settings.
     fn of_idle(name: String, options: &Options) -> Self {
         let patterns = options.patterns().iter().take(PATTERNS_SHOWN);
+        // Only the second list has `idle_ms`.
+        let values = options.values().into_iter().chain(options.portable_values());
         Self {
             name,
             patterns: patterns.map(|pattern| String::from_utf8_lossy(pattern).into_owned()).collect(),
             key_partitions: options.key_partitions().len(),
-            options: options.values().into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
+            options: values.map(|(name, value)| (name.to_owned(), value)).collect(),
             ignored_acks: ignored_acks(&Stats::default()),
             ..Self::default()
         }
