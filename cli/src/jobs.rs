@@ -1,10 +1,10 @@
 //! `broky jobs`: lists, counts, finds, retries, deletes or cancels the jobs of a group.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use broky_client::{Cancellation, Job, JobCounts, JobId, JobState, Jobs, Schedule};
 use broky_flags::enqueue::parse_name;
-use broky_proto::job::DUE_MS;
+use broky_proto::v1;
 use broky_shell::connect::NodeFlags;
 use broky_shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, fail};
 use broky_shell::printable::printable;
@@ -13,9 +13,8 @@ use broky_shell::say;
 use broky_shell::stdio::print;
 use broky_shell::table::{Align, Column, table};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser as _};
-use serde::Serialize;
 
-use crate::sub::format::Json;
+use crate::backup::entry::listed_job;
 
 /// The table shows this many jobs, and this many characters of a text.
 const ROWS_MAX: u32 = 100;
@@ -75,30 +74,6 @@ pub(crate) struct JobsArgs {
     stale: bool,
     #[command(flatten)]
     pub nodes: NodeFlags,
-}
-
-#[derive(Serialize)]
-struct JobJson<'a> {
-    id: String,
-    state: &'static str,
-    error: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    failed_by: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    failed_at_ms: Option<u128>,
-    member: &'a str,
-    due_in_ms: u128,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    name: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    schedule: Option<serde_json::Value>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    window_left_ms: Option<u128>,
-    /// The due time of a run of a schedule.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    due_ms: Option<u64>,
-    #[serde(flatten)]
-    message: Json<'a>,
 }
 
 pub(crate) fn run(args: &JobsArgs) -> anyhow::Result<()> {
@@ -191,31 +166,15 @@ async fn list(args: &JobsArgs, jobs: &Jobs) -> anyhow::Result<()> {
     }
 }
 
-fn json_line(job: &Job) -> serde_json::Result<String> {
-    let due = job.is_enqueued.then(|| job.message.view().headers().remove(DUE_MS)).flatten();
-    let json = JobJson {
-        id: job.id.to_string(),
-        state: job.state.name(),
-        error: &job.error,
-        failed_by: &job.failed_by,
-        failed_at_ms: job.failed_at.and_then(|time| Some(time.duration_since(UNIX_EPOCH).ok()?.as_millis())),
-        member: &job.member,
-        due_in_ms: job.due_in.unwrap_or_default().as_millis(),
-        name: job.name.as_deref(),
-        schedule: job.schedule.as_ref().map(schedule_json),
-        window_left_ms: job.window_left.map(|rest| rest.as_millis()),
-        due_ms: due.and_then(|text| str::from_utf8(&text).ok()?.parse().ok()),
-        message: Json::new(&job.message.view(), Some(job.attempt)),
-    };
-    serde_json::to_string(&json).map(|line| line + "\n")
-}
-
-fn schedule_json(schedule: &Schedule) -> serde_json::Value {
-    match schedule {
-        Schedule::Every(interval) => serde_json::json!({ "every_ms": interval.as_millis() }),
-        Schedule::Cron { expression, zone } => serde_json::json!({ "cron": expression, "zone": or_utc(zone) }),
-        _ => serde_json::Value::Null,
+fn json_line(job: &Job) -> anyhow::Result<String> {
+    let mut listed = v1::Job { member: job.member.clone(), ..listed_job(job)? };
+    // A backup restores these jobs as waiting ones.
+    match job.state {
+        JobState::Delayed => listed.set_state(v1::JobState::Delayed),
+        JobState::Running => listed.set_state(v1::JobState::Running),
+        _ => {}
     }
+    Ok(String::from_utf8(broky_node::json_of_job(listed))?)
 }
 
 /// A state for `--state`, which also takes the name that JSON has.

@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use broky_client::{Lock, LockError};
+use broky_flags::push::parse_key;
 use broky_shell::connect::NodeFlags;
 use broky_shell::exit::{FAILED, INTERRUPTED, NOT_IN_TIME, OrExit as _, UNAVAILABLE, USAGE, fail};
 use broky_shell::process_tree::{ProcessTree, spawn};
 use broky_shell::runtime::block_on;
 use broky_shell::signals::{Ending, Signals};
 use broky_shell::units::parse_time;
+use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use rustix::process::Signal;
 
 use crate::guard::{GRACE_MAX, exit_code, send, start_guard, stop};
@@ -21,6 +23,7 @@ use crate::guard::{GRACE_MAX, exit_code, send, start_guard, stop};
 #[derive(Debug, clap::Args)]
 pub(crate) struct LockArgs {
     /// The key of the lock.
+    #[arg(value_parser = OsStringValueParser::new().try_map(parse_key))]
     key: OsString,
     /// The command and its arguments. Its variable BROKY_FENCE has a number that is higher for each later holder.
     #[arg(last = true, required = true)]

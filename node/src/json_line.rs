@@ -14,7 +14,7 @@ struct OneLine;
 ///
 /// # Errors
 /// When `out` fails, or the value has no form in JSON.
-pub fn write_json(out: impl Write, value: &(impl Serialize + ?Sized)) -> serde_json::Result<()> {
+pub(crate) fn write_json(out: impl Write, value: &(impl Serialize + ?Sized)) -> serde_json::Result<()> {
     value.serialize(&mut Serializer::with_formatter(out, OneLine))
 }
 

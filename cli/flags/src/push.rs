@@ -14,7 +14,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser as _};
 #[derive(Debug, clap::Args)]
 pub struct PushArgs {
     /// The key of every message. Subscribers select messages by key.
-    #[arg(required_unless_present_any = ["keyed", "json"])]
+    #[arg(required_unless_present_any = ["keyed", "json"], value_parser = OsStringValueParser::new().try_map(parse_key))]
     pub key: Option<OsString>,
     /// Read each line as a key, DELIMITER, and a payload. Default delimiter: a tab. Blank lines are skipped. Blanks
     /// around the key, and the quotes that spreadsheets add to cells, are removed.
@@ -34,7 +34,8 @@ pub struct PushArgs {
     #[arg(long, value_name = "NAME=VALUE", value_parser = OsStringValueParser::new().try_map(parse_header))]
     pub header: Vec<(String, Vec<u8>)>,
     /// Make the message the value of its key in its key_partition: subscriptions with `--from latest` begin with it. An
-    /// empty message removes the value.
+    /// empty message removes the value. With KEY, blank lines among others are skipped, and a file of several lines needs
+    /// --chunk.
     #[arg(long)]
     pub retain: bool,
     /// Time to live of each message, such as `500ms` or `1h`. After that, no subscription gets it.
@@ -42,9 +43,9 @@ pub struct PushArgs {
     pub ttl: Option<Duration>,
     #[command(flatten)]
     pub terms: TermFlags,
-    /// How to split stdin into messages.
-    #[arg(long, value_enum, default_value_t = Chunk::Lines)]
-    pub chunk: Chunk,
+    /// How to split stdin into messages. Default: lines.
+    #[arg(long, value_enum)]
+    pub chunk: Option<Chunk>,
     /// Split lines only at LF, and keep all other bytes: CR, byte order marks, and with --keyed blanks and quotes. Use
     /// it for binary lines. --chunk raw and whole are always exact.
     #[arg(long)]
@@ -71,6 +72,10 @@ pub struct PushArgs {
 }
 
 impl PushArgs {
+    pub fn chunk(&self) -> Chunk {
+        self.chunk.unwrap_or(Chunk::Lines)
+    }
+
     pub fn timeout(&self) -> Duration {
         self.timeout.unwrap_or(Duration::from_secs(30))
     }
@@ -128,6 +133,14 @@ pub enum Chunk {
     Raw,
     /// One message with all of stdin.
     Whole,
+}
+
+/// Refuses the empty key, which a shell makes of an unset variable.
+///
+/// # Errors
+/// A text for people.
+pub fn parse_key(text: OsString) -> Result<OsString, &'static str> {
+    if text.is_empty() { Err("the key is empty; is a variable not set?") } else { Ok(text) }
 }
 
 /// Parses `name=value`. The value can be any bytes.

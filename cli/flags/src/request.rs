@@ -6,11 +6,12 @@ use std::time::Duration;
 use broky_shell::units::parse_seconds;
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 
-use crate::push::parse_header;
+use crate::push::{parse_header, parse_key};
 
 #[derive(Debug, clap::Args)]
 pub struct RequestArgs {
     /// The key of the request. Responders subscribe to it.
+    #[arg(value_parser = OsStringValueParser::new().try_map(parse_key))]
     pub key: OsString,
     /// The content of the request. `-` reads it from stdin. Default: empty.
     #[arg(default_value = "")]

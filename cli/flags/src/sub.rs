@@ -36,7 +36,8 @@ pub struct SubArgs {
     /// Begin with the last N matching messages that the nodes have in memory.
     #[arg(long, value_name = "N", conflicts_with_all = ["from", "position"])]
     pub last: Option<u32>,
-    /// End after the last message that is committed when the command starts. If there is none, end at once.
+    /// End after the last message that is committed when the command starts. If there is none, end at once. After a
+    /// gap, the exit code is 1.
     #[arg(long)]
     pub until_end: bool,
     /// With --from latest and --until-end: accept values that may be old, also from a node that is cut off.
@@ -47,7 +48,7 @@ pub struct SubArgs {
     /// \n, \t, \0 and \\ as usual.
     #[arg(long, value_name = "FORMAT", default_value = "lines", value_parser = parse_format)]
     pub format: Format,
-    /// End after this many messages.
+    /// End after this many messages. After a gap, the exit code is 1, except with --group.
     #[arg(long, value_name = "N")]
     pub count: Option<u64>,
     /// Read only messages with this key_partition; may be given more than once.
@@ -126,8 +127,7 @@ pub enum Format {
     Payload,
     /// The payload and a line feed, as `push --chunk lines` reads them.
     Lines,
-    /// A JSON object per line, with every field of the message. A value that is not UTF-8 is encoded in base64, and its
-    /// field name is listed under `base64`.
+    /// A JSON object per line, as the HTTP API has it.
     Json,
     /// A text with placeholders for fields, such as `%k %p`.
     Template(Template),

@@ -219,7 +219,7 @@ pub(super) fn identity(Message { key, key_partition, .. }: &Message) -> (Bytes, 
 }
 
 /// A job of a list, in the form of the protocol.
-pub(super) fn listed_job(job: &broky_client::Job) -> io::Result<Job> {
+pub(crate) fn listed_job(job: &broky_client::Job) -> io::Result<Job> {
     let ms = |rest: Option<Duration>| rest.map_or(0, |rest| rest.as_millis());
     Ok(Job {
         message: Some(Message::decode(job.message.view().encoded())?),

@@ -8,7 +8,7 @@
 mod cluster;
 mod draft;
 mod enqueued;
-mod entry;
+pub(crate) mod entry;
 mod replace;
 pub(crate) mod restore;
 mod rounds;

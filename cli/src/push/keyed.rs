@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 
 use broky_shell::text::cells::{split_quoted, trim, unquote};
+use serde::de::IgnoredAny;
 
 /// The delimiters that spreadsheets write. Only with these, quotes have a meaning.
 const TABLE_DELIMITERS: [&[u8]; 3] = [b"\t", b",", b";"];
@@ -29,35 +30,23 @@ pub(super) enum Row<'a> {
     Message {
         key: Cell<'a>,
         payload: Cell<'a>,
-        doubt: Option<Doubt>,
     },
     /// The line has no content.
     Blank,
     /// The line lacks the delimiter.
     Undivided,
+    /// The line has a payload, and nothing before the delimiter.
+    EmptyKey,
+    /// The line ends within a quoted cell.
+    OpenQuote,
     /// The input is the binary file of a spreadsheet program.
     Workbook,
-}
-
-/// Why a message may differ from the user's intention. `push` sends it, and warns.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub(super) enum Doubt {
-    #[error(
-        "the key is not UTF-8, so patterns in UTF-8 do not match it; save the file as UTF-8, or convert it with \
-         `iconv -f WINDOWS-1252 -t UTF-8`"
-    )]
-    KeyEncoding,
-    #[error(
-        "the payload opens a quote and does not close it; each line is a message, so remove the line breaks from the cell"
-    )]
-    OpenQuote,
 }
 
 impl Keyed<'_> {
     pub(super) fn parse(self, line: &[u8], is_first: bool) -> Row<'_> {
         if self.is_exact {
-            let message =
-                |(key, payload)| Row::Message { key: Cow::Borrowed(key), payload: Cow::Borrowed(payload), doubt: None };
+            let message = |(key, payload)| Row::Message { key: Cow::Borrowed(key), payload: Cow::Borrowed(payload) };
             return self.split(line).map_or(Row::Undivided, message);
         }
         if is_first && WORKBOOKS.iter().any(|start| line.starts_with(start)) {
@@ -69,7 +58,11 @@ impl Keyed<'_> {
             return Row::Blank;
         }
         let Some((key, payload)) = self.split(line) else {
-            return if trim(line).is_empty() { Row::Blank } else { Row::Undivided };
+            return match trim(line) {
+                [] => Row::Blank,
+                _ if is_table && self.ends_within_quotes(line) => Row::OpenQuote,
+                _ => Row::Undivided,
+            };
         };
         let key = trim(key);
         let quoted = if is_table && key.starts_with(b"\"") { self.split_after_quoted_key(line) } else { None };
@@ -78,17 +71,19 @@ impl Keyed<'_> {
         if key.is_empty() && payload.iter().all(|byte| self.is_filler(*byte, is_table)) {
             return Row::Blank;
         }
-        let mut doubt = (!key.is_ascii() && std::str::from_utf8(&key).is_err()).then_some(Doubt::KeyEncoding);
-        if !is_table || !payload.starts_with(b"\"") {
-            return Row::Message { key, payload: payload.into(), doubt };
+        if is_table && self.ends_within_quotes(line) && serde_json::from_slice::<IgnoredAny>(payload).is_err() {
+            return Row::OpenQuote;
         }
-        if split_quoted(payload).is_none() {
-            doubt = doubt.or(Some(Doubt::OpenQuote));
+        if key.is_empty() {
+            return Row::EmptyKey;
+        }
+        if !is_table || !payload.starts_with(b"\"") {
+            return Row::Message { key, payload: payload.into() };
         }
         // A spreadsheet quotes either all cells, or those that contain a quote or the delimiter.
         let needs_quotes = |content: &[u8]| content.contains(&b'"') || self.split(content).is_some();
         let content = unquote(payload).filter(|content| is_key_quoted || needs_quotes(content));
-        Row::Message { key, payload: content.unwrap_or(payload.into()), doubt }
+        Row::Message { key, payload: content.unwrap_or(payload.into()) }
     }
 
     /// The reason for rejecting a line without the delimiter.
@@ -121,6 +116,19 @@ impl Keyed<'_> {
         trim(padding).is_empty().then(|| (trim(&key).to_vec().into(), payload))
     }
 
+    /// Whether a line follows RFC 4180 up to a quote that it does not close.
+    fn ends_within_quotes(self, mut rest: &[u8]) -> bool {
+        loop {
+            let next = match split_quoted(rest) {
+                Some((_, after)) => after.strip_prefix(self.delimiter),
+                None if rest.starts_with(b"\"") => return true,
+                None => self.split(rest).filter(|(cell, _)| !cell.contains(&b'"')).map(|(_, next)| next),
+            };
+            let Some(next) = next else { return false };
+            rest = next;
+        }
+    }
+
     /// Whether a byte can be part of an empty row, such as `,,` or `"";""`.
     fn is_filler(self, byte: u8, is_table: bool) -> bool {
         byte.is_ascii_whitespace() || is_table && (byte == b'"' || self.delimiter == [byte])
@@ -136,7 +144,7 @@ mod tests {
     }
 
     fn message<'a>(key: &'a str, payload: &'a str) -> Row<'a> {
-        Row::Message { key: key.as_bytes().into(), payload: payload.as_bytes().into(), doubt: None }
+        Row::Message { key: key.as_bytes().into(), payload: payload.as_bytes().into() }
     }
 
     #[test]
@@ -159,6 +167,16 @@ mod tests {
             assert_eq!(parse(",", &format!("k,{payload}")), message("k", payload));
         }
         assert_eq!(parse("=", r#""k"="a=b""#), message(r#""k""#, r#""a=b""#));
+    }
+
+    #[test]
+    fn line_break_is_noticed_in_each_cell_but_not_in_json() {
+        for line in [r#""k"#, r#""k,"#, r#"k,"a"#, r#"k,"a""b"#, r#"k,1,"a,b",""#] {
+            assert_eq!(parse(",", line), Row::OpenQuote, "{line}");
+        }
+        for payload in [r#""5\"""#, r#"{"a":"x,"}"#, r#"5" disk,"a"#] {
+            assert!(matches!(parse(",", &format!("k,{payload}")), Row::Message { .. }), "{payload}");
+        }
     }
 
     #[test]

@@ -19,6 +19,7 @@ use broky_client::{
 };
 use broky_flags::push as args;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
+use broky_proto::v1;
 use broky_shell::connect::Reach;
 use broky_shell::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, USAGE, fail};
 use broky_shell::runtime::block_on;
@@ -30,15 +31,18 @@ use tokio::time::Instant;
 
 use self::args::{Chunk, PushArgs};
 use self::failed::FailedFile;
-use self::keyed::{Cell, Doubt, Keyed, Row};
+use self::keyed::{Cell, Keyed, Row};
 use self::outcomes::Outcomes;
 use self::pace::Pace;
 use self::source::{Content, Input, Lines};
-use self::terms::{WithTerms, is_other_layout, message_of_line};
+use self::terms::{WithTerms, filter_for_layout, message_of_line};
 use self::unread::Unread;
 
 /// When an interrupted push waits longer than this for the outcomes of its messages, the command tells the user.
 const NOTICE_AFTER: Duration = Duration::from_millis(500);
+/// The cure for a file that `--retain` would cut into several values of one key.
+const SEVERAL_LINES: &str = "stdin has several lines, and each would replace the value; add --chunk whole to store them as \
+    one value, or --chunk lines to store one after the other";
 
 /// Pushes stdin until the input ends, no node can be reached, or the user interrupts the command.
 pub(crate) fn run(args: &PushArgs) -> anyhow::Result<()> {
@@ -75,8 +79,8 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
     if args.timeout.is_none() {
         producer.on_backlog_full(OnBacklogFull::WaitForever);
     }
-    let failed = args.failed.as_deref().map(|path| FailedFile::create(path, args.chunk)).transpose()?;
-    let input = Input::open(args.chunk, args.block_size, args.exact, message_bytes_max);
+    let failed = args.failed.as_deref().map(|path| FailedFile::create(path, args.chunk())).transpose()?;
+    let input = Input::open(args.chunk(), args.block_size, args.exact, message_bytes_max);
     let mut input = input.context("cannot read stdin").or_exit(NO_INPUT)?;
     let progress = progress(args, input.bytes);
     let outcomes = Outcomes::new(&producer, args.timeout(), args.quiet, failed);
@@ -105,6 +109,9 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
             "{committed} committed, {rejected} rejected, {unknown} unknown in {:.1} s",
             started.elapsed().as_secs_f64()
         );
+    }
+    if pusher.expired > 0 {
+        say!("broky: expired messages skipped: {}; to push them, remove their `expires_ms`", pusher.expired);
     }
     if !matches!(end, End::Input) {
         save_unpushed(args, &mut pusher, &mut input).await;
@@ -206,11 +213,16 @@ struct Pusher<'a> {
     producer: &'a Producer,
     outcomes: &'a Outcomes<'a>,
     chunk: Chunk,
+    /// Whether the input must not begin with several lines, because they may be one value or several.
+    needs_one_line: bool,
+    /// Whether a blank line counts only as the whole input. Among other lines, it would remove their value.
+    skips_blanks: bool,
+    first_blank: Option<Bytes>,
     key: &'a [u8],
     /// How to find the key in each line. `None` without `--keyed`.
     keyed: Option<Keyed<'a>>,
-    /// The warnings that were printed. Each kind is printed once.
-    doubts: Vec<Doubt>,
+    /// Whether the warning about a key that is not UTF-8 was printed.
+    has_warned: bool,
     partition: &'a [u8],
     headers: Vec<(String, Bytes)>,
     retain: bool,
@@ -223,8 +235,9 @@ struct Pusher<'a> {
     /// Number of messages handled so far: those passed to the producer, plus those that `broky push` rejected without
     /// sending them.
     pushed: u64,
-    /// Number of blank lines that `--keyed` has skipped.
+    /// Number of skipped lines, and of those among them whose message has expired.
     skipped: u64,
+    expired: u64,
     /// The message that waits for room in the producer.
     offered: Option<Bytes>,
     unread: Unread,
@@ -240,13 +253,17 @@ impl<'a> Pusher<'a> {
     ) -> Self {
         let bytes = |text: &'a Option<OsString>| text.as_ref().map(|text| text.as_bytes());
         let headers = args.header.iter().map(|(name, value)| (name.clone(), value.clone().into()));
+        let is_value = args.retain && args.key.is_some();
         Self {
             producer,
             outcomes,
-            chunk: args.chunk,
+            chunk: args.chunk(),
+            needs_one_line: is_value && args.chunk.is_none(),
+            skips_blanks: is_value && args.chunk() == Chunk::Lines,
+            first_blank: None,
             key: bytes(&args.key).unwrap_or_default(),
             keyed: bytes(&args.keyed).map(|delimiter| Keyed { delimiter, is_exact: args.exact }),
-            doubts: Vec::new(),
+            has_warned: false,
             partition: bytes(&args.partition).unwrap_or_default(),
             headers: headers.collect(),
             retain: args.retain,
@@ -260,6 +277,7 @@ impl<'a> Pusher<'a> {
             lines: Lines::new(if args.json { 6 * message_bytes_max + 1_024 } else { message_bytes_max }),
             pushed: 0,
             skipped: 0,
+            expired: 0,
             offered: None,
             unread: Unread::start(client.clone()),
         }
@@ -271,6 +289,9 @@ impl<'a> Pusher<'a> {
     }
 
     async fn push_all(&mut self, input: &mut Input, progress: &ProgressBar) -> anyhow::Result<()> {
+        if self.needs_one_line && input.begins_with_several_lines(self.message_bytes_max).await {
+            return Err(fail(USAGE, SEVERAL_LINES));
+        }
         while let Some(content) = input.next().await {
             let content = content.map_err(unreadable)?;
             if let Content::Bytes(bytes) = &content {
@@ -287,14 +308,24 @@ impl<'a> Pusher<'a> {
             }
             self.outcomes.settle();
         }
-        match self.lines.rest() {
-            Some(line) => self.push_one(line).await,
-            None => Ok(()),
+        if let Some(line) = self.lines.rest() {
+            self.push_one(line).await?;
         }
+        if let Some(line) = self.first_blank.take().filter(|_| self.number() == 1) {
+            self.skips_blanks = false;
+            self.skipped = 0;
+            self.push_one(Content::Bytes(line)).await?;
+        }
+        Ok(())
     }
 
     async fn push_one(&mut self, content: Content) -> anyhow::Result<()> {
         let bytes = match content {
+            Content::Bytes(line) if self.skips_blanks && line.trim_ascii().is_empty() => {
+                self.skipped += 1;
+                self.first_blank.get_or_insert(line);
+                return Ok(());
+            }
             Content::Bytes(bytes) => bytes,
             Content::TooLong(bytes) => {
                 let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
@@ -307,9 +338,12 @@ impl<'a> Pusher<'a> {
         let parsed;
         let (key, payload);
         let message = if self.is_json {
-            if is_other_layout(&bytes) {
+            if let Some(filter) = filter_for_layout(&bytes) {
                 self.offered = Some(bytes);
-                return Err(fail(IO_ERROR, "--json needs one message per line; convert an array with jq -c '.[]'"));
+                return Err(fail(
+                    IO_ERROR,
+                    format!("--json needs one message per line; convert stdin with jq -c '{filter}'"),
+                ));
             }
             let Some(message) = self.parse(&bytes) else { return Ok(()) };
             parsed = message;
@@ -349,12 +383,17 @@ impl<'a> Pusher<'a> {
     /// The message in a line of JSON. Returns `None` after skipping or rejecting the line.
     fn parse(&mut self, line: &Bytes) -> Option<broky_client::Message> {
         match message_of_line(line) {
-            Some(Ok(message)) => return Some(message),
-            Some(Err(reason)) => {
+            // Subscribers must still learn that a value with `announce_expiry` has ended.
+            Ok(Some(read)) if read.is_expired() && !read.message.announce_expiry => {
+                self.skipped += 1;
+                self.expired += 1;
+            }
+            Ok(Some(read)) => return Some(v1::Message { ttl_ms: read.ttl_ms(), ..read.message }.into()),
+            Err(reason) => {
                 self.pushed += 1;
                 self.outcomes.refuse(self.number(), &reason, Some(line));
             }
-            None => self.skipped += 1,
+            Ok(None) => self.skipped += 1,
         }
         None
     }
@@ -362,10 +401,14 @@ impl<'a> Pusher<'a> {
     /// The key and the payload of a line. Returns `None` after skipping or rejecting the line.
     fn divide<'b>(&mut self, keyed: Keyed<'_>, line: &'b Bytes) -> anyhow::Result<Option<(Cell<'b>, Cell<'b>)>> {
         match keyed.parse(line, self.number() == 0) {
-            Row::Message { key, payload, doubt } => {
-                if let Some(doubt) = doubt.filter(|doubt| !self.doubts.contains(doubt)) {
-                    self.doubts.push(doubt);
-                    say!("broky: warning: message {}: {doubt}; --exact hides this warning", self.number() + 1);
+            Row::Message { key, payload } => {
+                if !keyed.is_exact && !self.has_warned && str::from_utf8(&key).is_err() {
+                    self.has_warned = true;
+                    say!(
+                        "broky: warning: message {}: the key is not UTF-8, so patterns in UTF-8 do not match it; save the \
+                         file as UTF-8, or convert it with `iconv -f WINDOWS-1252 -t UTF-8`; --exact hides this warning",
+                        self.number() + 1
+                    );
                 }
                 return Ok(Some((key, payload)));
             }
@@ -373,6 +416,18 @@ impl<'a> Pusher<'a> {
             Row::Undivided => {
                 self.pushed += 1;
                 self.outcomes.refuse(self.number(), &keyed.explain_undivided(line), Some(line));
+            }
+            Row::EmptyKey => {
+                self.pushed += 1;
+                self.outcomes.refuse(self.number(), &"the key is empty; if that is meant, use --exact", Some(line));
+            }
+            // The next lines are the rest of the cell, and no rows.
+            Row::OpenQuote => {
+                self.offered = Some(line.clone());
+                let cure = "remove the line breaks from the cell, or use --json; --exact reads each line as it is";
+                let words =
+                    format!("message {}: a cell opens a quote and does not close it; {cure}", self.number() + 1);
+                return Err(fail(IO_ERROR, words));
             }
             Row::Workbook => {
                 return Err(fail(IO_ERROR, "stdin is a workbook or an archive; save the sheet as CSV in UTF-8"));

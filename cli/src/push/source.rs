@@ -4,9 +4,11 @@
 //! report exactly how many messages it read and did not push. A message above the size limit is counted, but its bytes
 //! are not kept in memory.
 
+use std::collections::VecDeque;
 use std::io::{self, PipeWriter};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use broky_shell::stdin::{Stdin, read_on_thread};
 use broky_shell::text::Text;
@@ -19,6 +21,8 @@ use super::args::Chunk;
 const READ_BYTES: usize = 256 << 10;
 /// Number of chunks that the thread reads ahead.
 const READ_AHEAD: usize = 4;
+/// A pipe that is silent for this long after its first line is a stream, and no file.
+const STREAM_PAUSE: Duration = Duration::from_millis(50);
 
 /// Content from stdin: a chunk with lines, or one message.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -31,6 +35,8 @@ pub(crate) enum Content {
 /// Receives chunks of stdin from a separate thread that reads them.
 pub(crate) struct Input {
     chunks: mpsc::Receiver<io::Result<Content>>,
+    /// The chunks that were received before their turn.
+    ahead: VecDeque<io::Result<Content>>,
     /// The size of stdin, if stdin is a file.
     pub(super) bytes: Option<u64>,
     /// Closing this pipe stops the thread that reads stdin.
@@ -72,12 +78,31 @@ impl Input {
             shared.store(content.is_none() && !text.source().is_stopped(), Ordering::Release);
             Ok(content)
         })?;
-        Ok(Self { chunks, bytes, running: Some(running), is_complete })
+        Ok(Self { chunks, ahead: VecDeque::new(), bytes, running: Some(running), is_complete })
     }
 
     /// The next chunk of stdin. `None` at the end of the input.
     pub(crate) async fn next(&mut self) -> Option<io::Result<Content>> {
-        self.chunks.recv().await
+        match self.ahead.pop_front() {
+            Some(chunk) => Some(chunk),
+            None => self.chunks.recv().await,
+        }
+    }
+
+    /// Whether two lines that are not blank begin within about `bytes_max`, without a pause between them.
+    /// [`Input::next`] still returns all the content, also when this call is cancelled.
+    pub(super) async fn begins_with_several_lines(&mut self, bytes_max: usize) -> bool {
+        let mut text = Vec::new();
+        while text.len() <= bytes_max && !text.trim_ascii().contains(&b'\n') {
+            let may_be_stream = self.bytes.is_none() && !text.trim_ascii().is_empty();
+            let patience = if may_be_stream { STREAM_PAUSE } else { Duration::MAX };
+            let Ok(Some(chunk)) = tokio::time::timeout(patience, self.chunks.recv()).await else { break };
+            if let Ok(Content::Bytes(bytes)) = &chunk {
+                text.extend_from_slice(bytes);
+            }
+            self.ahead.push_back(chunk);
+        }
+        text.trim_ascii().contains(&b'\n')
     }
 
     /// Whether stdin is a file that was read to its end. The answer is final after [`Input::next`] has returned `None`.

@@ -1,6 +1,7 @@
 //! The delays, priorities and conditions of the messages of `broky push`, and the lines of `--json`.
 
-use broky_client::{AsMessage, Message, MessageRef};
+use broky_client::{AsMessage, MessageRef};
+use broky_node::JsonMessage;
 use serde::de::IgnoredAny;
 
 /// A borrowed message with encoded terms.
@@ -17,15 +18,19 @@ impl AsMessage for WithTerms<'_> {
 }
 
 /// Reads a line of JSON, which may be an element of an array. `None` for a line without a message.
-pub(super) fn message_of_line(line: &[u8]) -> Option<Result<Message, String>> {
+pub(super) fn message_of_line(line: &[u8]) -> Result<Option<JsonMessage>, String> {
     let line = line.trim_ascii();
     let line = line.strip_prefix(b"[").unwrap_or(line);
     let line = line.strip_suffix(b"]").or(line.strip_suffix(b",")).unwrap_or(line).trim_ascii();
-    (!line.is_empty()).then(|| broky_node::message_of_json(line).map(Message::from))
+    if line.is_empty() { Ok(None) } else { broky_node::message_of_json(line) }
 }
 
-/// Whether a line shows that the input is indented JSON, or an array in one line.
-pub(super) fn is_other_layout(line: &[u8]) -> bool {
-    line.trim_ascii() == b"{"
-        || line.starts_with(b"[") && serde_json::from_slice::<Vec<IgnoredAny>>(line).is_ok_and(|all| all.len() > 1)
+/// The filter of `jq` that makes JSON lines of the input, when a line shows that it has another layout.
+pub(super) fn filter_for_layout(line: &[u8]) -> Option<&'static str> {
+    let is_array = || serde_json::from_slice::<Vec<IgnoredAny>>(line).is_ok_and(|all| all.len() > 1);
+    if line.ends_with(br#""jobs":["#) {
+        Some(".jobs[]")
+    } else {
+        (line.trim_ascii() == b"{" || line.starts_with(b"[") && is_array()).then_some("arrays[], objects")
+    }
 }

@@ -1,6 +1,6 @@
 //! `broky sub`: subscribes, and writes the messages to stdout.
 
-pub(crate) mod format;
+mod format;
 mod gaps;
 mod group;
 mod hints;

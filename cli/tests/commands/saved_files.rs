@@ -67,12 +67,56 @@ fn doubtful_input_is_reported_with_its_cause_and_cure() {
         (b"PK\x03\x04\t\n", 74, ["workbook", "CSV"]),
         (b"\n\na;1\n", 1, ["message 3: the line has no key", "--keyed=';'"]),
         (b"caf\xe9\t1\n", 0, ["message 1: the key is not UTF-8", "iconv"]),
-        (b"k\t\"two\nlines\"\n", 1, ["message 1: the payload opens a quote", "line breaks"]),
+        (b"k\t\"two\nmore\tlines\"\n", 74, ["message 1: a cell opens a quote", "line breaks"]),
+        (b"\t1\n", 1, ["message 1: the key is empty", "--exact"]),
     ] {
         let said = push(&node, &["--keyed"], input).with_code(code).stderr;
         assert!(words.iter().all(|words| said.contains(words)), "{said}");
     }
-    assert_eq!(stored(&node), r#"caf\xe9|1/k|\"two/"#);
+    assert_eq!(stored(&node), r"caf\xe9|1/");
+}
+
+#[test]
+fn file_of_several_lines_changes_no_value_until_its_chunk_is_named() {
+    let node = ServedNode::start();
+    let text = "\n{\n  \"a\": 1\n}\n";
+    let file = folder("value").join("settings.json");
+    fs::write(&file, text).unwrap();
+    let from_file =
+        Process::start_reading(&mut node.command(&["push", "k", "--retain"]), fs::File::open(file).unwrap().into());
+    from_file.wait().with_code(2).saying("--chunk whole");
+    push(&node, &["k", "--retain"], text.as_bytes()).with_code(2).saying("--chunk whole");
+    assert_eq!(stored(&node), "");
+    push(&node, &["k", "--retain", "--chunk", "lines"], b"1\n\n2\n").with_code(0);
+    push(&node, &["k", "--retain", "--chunk", "whole"], b"3\n4").with_code(0);
+    assert_eq!(stored(&node), r"k|1/k|2/k|3\n4/");
+}
+
+#[test]
+fn blank_line_removes_a_value_only_as_the_whole_input() {
+    let node = ServedNode::start();
+    for (input, values) in [("1\n\n", &["1"][..]), ("\r\n2\r\n \r\n", &["2"]), ("\n\n", &["2"]), ("\n", &[])] {
+        push(&node, &["k", "--retain"], input.as_bytes()).with_code(0);
+        assert_eq!(node.values("k", "%p"), values, "{input:?}");
+    }
+}
+
+#[test]
+fn stream_replaces_its_value_line_by_line() {
+    let node = ServedNode::start();
+    let mut reader = node.subscribe(&[]);
+    let mut stream = node.run(&["push", "k", "--retain"]);
+    stream.write(b"1\n");
+    assert_eq!(reader.read_line(), "1\n");
+    stream.finish(b"2\n3\n\n").with_code(0);
+    assert_eq!(node.values("k", "%p"), ["3"]);
+}
+
+#[test]
+fn key_from_an_unset_variable_is_refused() {
+    for args in [&["push", ""][..], &["request", ""], &["lock", "", "--", "true"]] {
+        run(args).with_code(2).saying("the key is empty");
+    }
 }
 
 #[test]

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use chrono::{DateTime, SecondsFormat};
-
 use crate::folder::folder;
 use crate::node::ServedNode;
 use crate::process::{Process, command};
@@ -45,9 +43,7 @@ fn subscription_begins_at_a_time_and_ends_with_the_messages_that_were_there() {
     node.push_lines("other", b"other\n");
     let sub = |args: &[&str]| node.run(&[&["sub", "--until-end"], args].concat()).wait().with_code(0).stdout;
     // The moment comes from the node's own clock.
-    let new: serde_json::Value = serde_json::from_slice(&sub(&["k", "--last", "1", "--format", "json"])).unwrap();
-    let moment = DateTime::from_timestamp_nanos(new["ts_broker"].as_i64().unwrap());
-    let moment = moment.to_rfc3339_opts(SecondsFormat::Nanos, true);
+    let moment = String::from_utf8(sub(&["k", "--last", "1", "--format", "%t"])).unwrap();
     assert_eq!(sub(&["k", "--from", &moment]), b"new\n", "{moment}");
     assert_eq!(sub(&["k", "--from", "10m"]), b"old\nnew\n");
     assert_eq!(sub(&["k", "--from", "earliest"]), b"old\nnew\n");

@@ -169,7 +169,7 @@ def check_records(cluster: Cluster, kafka: Kafka) -> str:
         record = json.loads(line)
         assert record["payload"] == codecs[offset // 100] * 100, line
         headers = {"h": "1", "kafka-key": "k", "kafka-partition": "3", "kafka-offset": str(offset)}
-        assert record["headers"] == headers and record["ts_producer"] == 1_700_000_000_123_000_000, line
+        assert record["headers"] == headers and record["ts_producer"] == "1700000000123000000", line
     return f"{', '.join(codecs)}: 100 records of each"
 
 

@@ -211,7 +211,12 @@ async fn read_queue(address: SocketAddr, name: &str, written: &Value) -> Value {
     }
     let jobs = ask(address, &format!("GET /v1/groups/{name}/jobs"), "").await;
     let done = ask(address, &format!("GET /v1/groups/{name}/jobs?name=done"), "").await;
-    all_jobs(&json!({"jobs": jobs["jobs"], "done": done["jobs"]}))
+    let mut all = all_jobs(&json!({"jobs": jobs["jobs"], "done": done["jobs"]}));
+    // The releases up to 0.7.0 list a due time only for the run of a schedule. `due_in_ms` covers the other jobs.
+    for job in all.as_array_mut().unwrap().iter_mut().filter(|job| job["headers"]["broky-due-ms"].is_null()) {
+        job.as_object_mut().unwrap().remove("due_ms");
+    }
+    all
 }
 
 /// The listed jobs of a queue, and the finished one whose window lasts.

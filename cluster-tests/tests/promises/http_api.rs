@@ -61,10 +61,11 @@ async fn pushed_bytes_reach_both_kinds_of_subscriber_unchanged(workers: u16) {
     let outcome = push(&node, "k/%0A%0A+x?partition=p+%FF&header=a=%0D%0Ab=c&ttl_ms=600000", forged).await;
 
     let mut event = events.next_news().await;
-    assert!(event.as_object_mut().unwrap().remove("time_ms").unwrap().as_i64().unwrap() > 1 << 40);
+    let time_ms = event.as_object_mut().unwrap().remove("time_ms").unwrap().as_i64().unwrap();
+    assert!(time_ms > 1 << 40);
     let expected = json!({
         "type": "message", "key": "k/\n\n+x", "partition_base64": "cCD/", "headers": {"a": "\r\nb=c"}, "ttl_ms": 600_000,
-        "vbucket": outcome["vbucket"], "offset": outcome["offset"], "payload": forged,
+        "vbucket": outcome["vbucket"], "offset": outcome["offset"], "payload": forged, "expires_ms": time_ms + 600_000,
     });
     assert_eq!(event, expected);
     let batch = in_time("the message", grpc.next_batch()).await.unwrap().unwrap();

@@ -33,7 +33,12 @@ impl Batch {
         Self { trace, message_bytes_max, retry_key, ..Self::default() }
     }
 
-    pub(super) fn add(&mut self, mut message: Message) {
+    pub(super) fn add(&mut self, message: Message) {
+        self.add_with_ttl(message.ttl_ms, message);
+    }
+
+    /// Stores the message with another time to live. The retry key does not see it, so it may shrink between two attempts.
+    pub(super) fn add_with_ttl(&mut self, ttl_ms: u32, mut message: Message) {
         let append = |message: &Message, out: &mut Vec<u8>| {
             out.reserve(message.encoded_len() + FRAMING_BYTES_MAX);
             prost::encoding::message::encode(MESSAGES_FIELD, message, out);
@@ -41,6 +46,7 @@ impl Batch {
         self.has_terms |= !message.encode_terms().is_empty();
         // A retry has another trace, so the producer id must not depend on it.
         self.retry_key.iter_mut().for_each(|key| key.add_message(&message));
+        message.ttl_ms = ttl_ms;
         append(&message, &mut self.plain);
         if !self.trace.is_empty() && self.traced.len() <= BATCH_BYTES_MAX {
             add_trace(&mut message, &self.trace, self.message_bytes_max);

@@ -31,7 +31,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub(crate) use self::grpc::{StandardServices, serve_lobby};
 use self::http::WebPages;
 pub(crate) use self::http::jobs;
-pub use self::http::{Origin, OriginError, message_of_json};
+pub use self::http::{JsonMessage, Origin, OriginError, json_of_job, json_of_message, message_of_json};
 use self::mqtt::Proof;
 use self::sniff::{Replayed, Sniffed, sniff};
 use crate::client_memory::{Charge, Purpose};

@@ -178,8 +178,16 @@ pub(crate) fn chunks(action: JobsAction, response: ConsumeResponse) -> impl Iter
     })
 }
 
+/// A job as a line of JSON.
+#[must_use]
+pub fn json_of_job(job: Job) -> Vec<u8> {
+    let mut json = Json::default();
+    write_job(json.raw("{"), job);
+    json.into_line()
+}
+
 fn write_job(json: &mut Json, mut job: Job) {
-    let message = job.message.take().unwrap_or_default();
+    let mut message = job.message.take().unwrap_or_default();
     json.field("id", &format!("{}:{}", message.vbucket, message.offset)).field("attempt", &job.attempts);
     if job.receipt.is_empty() {
         let mut states = STATES.into_iter().chain([(JobState::Done, "done")]);
@@ -215,7 +223,11 @@ fn write_job(json: &mut Json, mut job: Job) {
     }
     let due = message.headers.get(DUE_MS).filter(|_| job.is_enqueued);
     if let Some(due_ms) = due.and_then(|text| str::from_utf8(text).ok()?.parse::<u64>().ok()) {
-        json.field("due_ms", &due_ms);
+        message.due_ms = due_ms;
+    } else if !job.is_scheduled || job.due_in_ms == 0 {
+        // The delay from the push is over, or an operator has ended it.
+        message.due_ms = 0;
+        message.delay_ms = 0;
     }
     json.message(message, "");
 }

@@ -1,4 +1,4 @@
-//! Writes JSON in chunks.
+//! Writes JSON in chunks. The commands print messages with it too, and [`super::lines`] reads them.
 //!
 //! A payload can grow sixfold as JSON. So the writer converts it piece by piece, as the client reads ([`Json::fill`]).
 //!
@@ -12,9 +12,10 @@ use base64::engine::general_purpose::STANDARD;
 use broky_proto::v1::{Gap, Message};
 use bytes::Bytes;
 use serde::Serialize;
+use svix_ksuid::{Ksuid, KsuidLike as _};
 
 use super::answer::CHUNK_BYTES;
-use crate::write_json;
+use crate::json_line::write_json;
 
 /// A payload is converted in pieces of this size. It is a multiple of three, so that base64 pads only the last piece.
 const PIECE_BYTES: usize = 3 << 11;
@@ -32,6 +33,18 @@ struct Payload {
     is_text: bool,
     /// The text after the message's object.
     suffix: &'static str,
+}
+
+/// A stored message as a line of JSON. `attempt` is the number of its delivery in a group.
+#[must_use]
+pub fn json_of_message(message: Message, attempt: Option<u32>) -> Vec<u8> {
+    let mut json = Json::default();
+    json.raw("{");
+    if let Some(attempt) = attempt {
+        json.field("attempt", &attempt);
+    }
+    json.message(message, "");
+    json.into_line()
 }
 
 impl Json {
@@ -57,12 +70,24 @@ impl Json {
             self.bytes("partition", &message.key_partition);
         }
         self.field("vbucket", &message.vbucket).field("offset", &message.offset.to_string());
-        self.field("time_ms", &(message.ts_broker / 1_000_000));
+        let time_ms = message.ts_broker / 1_000_000;
+        self.field("time_ms", &time_ms);
         if message.retain {
             self.field("retain", &true);
         }
         if message.ttl_ms > 0 {
-            self.field("ttl_ms", &message.ttl_ms);
+            self.field("ttl_ms", &message.ttl_ms).field("expires_ms", &(time_ms + i64::from(message.ttl_ms)));
+        }
+        if message.due_ms > 0 {
+            self.field("due_ms", &message.due_ms);
+        } else if message.delay_ms > 0 {
+            self.field("due_ms", &time_ms.saturating_add_unsigned(message.delay_ms));
+        }
+        if let Ok(uid) = (*message.uid).try_into() {
+            self.field("uid", &Ksuid::from_bytes(uid).to_string());
+        }
+        if message.ts_producer != 0 {
+            self.field("ts_producer", &message.ts_producer.to_string());
         }
         if message.priority > 0 {
             self.field("priority", &message.priority);
@@ -119,6 +144,16 @@ impl Json {
     /// Takes the chunk, together with its memory.
     pub(super) fn take(&mut self) -> Bytes {
         std::mem::take(&mut self.text).into()
+    }
+
+    /// Converts the rest of the payload, and ends the line.
+    pub(super) fn into_line(mut self) -> Vec<u8> {
+        let mut line = Vec::new();
+        while !self.fill() {
+            line.append(&mut self.text);
+        }
+        line.append(&mut self.raw("\n").text);
+        line
     }
 
     fn name(&mut self, name: &str, ending: &str) {

@@ -1,5 +1,7 @@
 //! Reads messages from JSON lines, or from a JSON array. It accepts each form in which broky prints a message.
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use broky_proto::error::Refusal;
@@ -13,6 +15,43 @@ use svix_ksuid::{Ksuid, KsuidLike as _};
 
 use crate::json_lists::{List, Pairs, TOO_MANY};
 use crate::process_memory::Reservation;
+
+/// The events of a subscription that neither have a message nor report a loss.
+const QUIET_EVENTS: [&str; 5] = ["ready", "latest", "expired", "position", "heartbeat"];
+
+/// A message from a line of JSON.
+#[derive(PartialEq, Debug)]
+pub struct JsonMessage {
+    /// It has the line's `ttl_ms`, so it is the same in each retry.
+    pub message: Message,
+    /// The time until the line's `expires_ms`, if it has one.
+    left_ms: Option<u32>,
+}
+
+impl JsonMessage {
+    /// The time to live for a push now, with which a copy ends with its original. An expired message gets the shortest one.
+    #[must_use]
+    pub fn ttl_ms(&self) -> u32 {
+        match (self.left_ms, self.message.ttl_ms) {
+            (None, ttl_ms) => ttl_ms,
+            (Some(left_ms), 0) => left_ms.max(1),
+            (Some(left_ms), ttl_ms) => left_ms.clamp(1, ttl_ms),
+        }
+    }
+
+    /// Whether the line's `expires_ms` has passed.
+    #[must_use]
+    pub fn is_expired(&self) -> bool {
+        self.left_ms == Some(0)
+    }
+}
+
+/// A line of a subscription's stream.
+#[derive(Deserialize)]
+struct Event<'a> {
+    #[serde(rename = "type")]
+    kind: &'a str,
+}
 
 /// One message. An unknown field is an error, because a misspelt field would silently lose its content.
 #[derive(Deserialize)]
@@ -30,6 +69,7 @@ struct Line<'a> {
     headers_base64: Option<Pairs>,
     retain: Option<bool>,
     ttl_ms: Option<u32>,
+    expires_ms: Option<u64>,
     delay_ms: Option<u64>,
     due_ms: Option<u64>,
     /// The rest of the delay of a listed job.
@@ -47,8 +87,11 @@ struct Line<'a> {
     ts_producer: Option<&'a RawValue>,
     #[serde(borrow)]
     ts_producer_text: Option<&'a RawValue>,
-    /// The fields whose text is base64, as `broky sub` lists them.
+    /// The fields whose text is base64, in files that `broky sub` has written up to version 0.7.0.
     base64: Option<List<String>>,
+    schedule: Option<IgnoredAny>,
+    #[serde(borrow)]
+    state: Option<&'a RawValue>,
     // A delivered message has these fields too, and can be pushed as it is.
     #[serde(rename = "type")]
     _type: Option<IgnoredAny>,
@@ -72,8 +115,14 @@ struct Line<'a> {
     _attempt: Option<IgnoredAny>,
     #[serde(rename = "id")]
     _id: Option<IgnoredAny>,
-    #[serde(rename = "state")]
-    _state: Option<IgnoredAny>,
+    #[serde(rename = "name")]
+    _name: Option<IgnoredAny>,
+    #[serde(rename = "window_left_ms")]
+    _window_left_ms: Option<IgnoredAny>,
+    #[serde(rename = "failed_by")]
+    _failed_by: Option<IgnoredAny>,
+    #[serde(rename = "failed_at_ms")]
+    _failed_at_ms: Option<IgnoredAny>,
     #[serde(rename = "error")]
     _error: Option<IgnoredAny>,
     #[serde(rename = "member")]
@@ -84,7 +133,7 @@ struct Line<'a> {
 }
 
 /// Passes each message of a body to `take`. The error names the first invalid line.
-pub(super) fn messages(body: &[u8], mut take: impl FnMut(Message)) -> Result<(), Refusal> {
+pub(super) fn messages(body: &[u8], mut take: impl FnMut(JsonMessage)) -> Result<(), Refusal> {
     let malformed = |reason: String| Refusal::new(ErrorCode::Malformed, reason);
     let invalid = |too_many, reason: String| {
         if reason.contains(TOO_MANY) { Refusal::new(too_many, reason) } else { malformed(reason) }
@@ -113,8 +162,10 @@ pub(super) fn messages(body: &[u8], mut take: impl FnMut(Message)) -> Result<(),
         }
         let named = |reason| invalid(ErrorCode::MessageTooLarge, format!("{noun} {number}: {reason}"));
         let _reservation = Reservation::new(header_bytes(line))?;
-        take(message_of_json(line).map_err(named)?);
-        count += 1;
+        if let Some(message) = message_of_json(line).map_err(named)? {
+            take(message);
+            count += 1;
+        }
     }
     if count == 0 && !is_array(body) {
         return Err(malformed("the body has no message".to_owned()));
@@ -142,16 +193,32 @@ fn trim(text: &[u8]) -> &[u8] {
     text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text).trim_ascii()
 }
 
-/// Reads one message from a JSON object.
+/// Reads one message from a JSON object. `None` for an event of a subscription, such as a heartbeat.
 ///
 /// # Errors
 /// A text for people.
-pub fn message_of_json(line: &[u8]) -> Result<Message, String> {
+pub fn message_of_json(line: &[u8]) -> Result<Option<JsonMessage>, String> {
+    parse(line).map(Some).or_else(|reason| match serde_json::from_slice(line) {
+        Ok(Event { kind }) if QUIET_EVENTS.contains(&kind) && line.starts_with(b"{") => Ok(None),
+        Ok(Event { kind: kind @ ("gap" | "end") }) => {
+            Err(format!("the event `{kind}` shows that messages are missing"))
+        }
+        Ok(_) | Err(_) => Err(reason),
+    })
+}
+
+fn parse(line: &[u8]) -> Result<JsonMessage, String> {
     let line = str::from_utf8(line).map_err(|_| "the line is not UTF-8")?;
     if !line.starts_with('{') {
         return Err("each line must be one JSON object".to_owned());
     }
     let line: Line<'_> = serde_json::from_str(line).map_err(|error| describe(&error))?;
+    if line.schedule.is_some() {
+        return Err("a push cannot keep a `schedule`: enqueue the job, or remove the field to push one run".to_owned());
+    }
+    if line.state.is_some_and(|state| state.get() == r#""done""#) {
+        return Err("the job is done, and its message is gone".to_owned());
+    }
     let payload = line.payload.map(|raw| match raw.get().starts_with('"') {
         true => serde_json::from_str(raw.get()).map_err(|error| describe(&error)),
         false => Ok(raw.get().to_owned()),
@@ -191,7 +258,12 @@ pub fn message_of_json(line: &[u8]) -> Result<Message, String> {
         let field = field.ok_or_else(|| format!("`base64` lists {name:?}, which is no field of the message"))?;
         *field = decode(name, &String::from_utf8_lossy(field))?;
     }
-    Ok(message)
+    Ok(JsonMessage { message, left_ms: line.expires_ms.filter(|end_ms| *end_ms > 0).map(ms_until) })
+}
+
+fn ms_until(unix_ms: u64) -> u32 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u128::from(unix_ms).saturating_sub(now.as_millis()).try_into().unwrap_or(u32::MAX)
 }
 
 fn number<T: std::str::FromStr>(name: &str, raw: Option<&RawValue>) -> Result<Option<T>, String> {
@@ -226,7 +298,7 @@ mod tests {
 
     fn messages(body: &[u8]) -> Result<Vec<Message>, Refusal> {
         let mut all = Vec::new();
-        super::messages(body, |message| all.push(message)).map(|()| all)
+        super::messages(body, |line| all.push(line.message)).map(|()| all)
     }
 
     #[test]

@@ -89,7 +89,7 @@ pub(super) async fn push_lines(
     let noted = is_array.clone();
     let messages = move |body: Bytes, batch: &mut Batch| {
         noted.set(lines::is_array(&body));
-        lines::messages(&body, |message| batch.add(message))
+        lines::messages(&body, |line| batch.add_with_ttl(line.ttl_ms(), line.message))
     };
     let outcomes =
         Outcomes::new(&session, push(&session, headers, (body, ErrorCode::BatchTooLarge), messages, repeats).await?);

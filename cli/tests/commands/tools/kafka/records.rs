@@ -101,8 +101,11 @@ fn timestamp_is_the_producers_or_with_log_append_time_the_brokers() {
         target.expect(&["a", "b", "a", "b"]);
         let stdout = target.node.run(&["sub", "t", "--format", "json", "--last", "4", "--until-end"]).wait().stdout;
         let messages = serde_json::Deserializer::from_slice(&stdout).into_iter::<serde_json::Value>();
-        let times_ns: Vec<_> = messages.map(|message| message.unwrap()["ts_producer"].as_i64().unwrap()).collect();
-        assert_eq!(times_ns, [CREATE_TIME_MS, CREATE_TIME_MS + 1, appended_ms, appended_ms].map(|ms| ms * 1_000_000));
+        let times_ns: Vec<_> = messages.map(|message| message.unwrap()["ts_producer"].take()).collect();
+        assert_eq!(
+            times_ns,
+            [CREATE_TIME_MS, CREATE_TIME_MS + 1, appended_ms, appended_ms].map(|ms| format!("{ms}000000"))
+        );
     }
 }
 
