@@ -1,17 +1,23 @@
 //! Runs the command of `broky reply` for one request. `broky work` prepares its commands in the same way.
 
 use std::collections::HashMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::{Read as _, Write as _};
-use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_proto::request::TRACE_HEADERS;
+use broky_shell::say;
 use bytes::Bytes;
 
 use crate::request::too_large;
+
+/// Linux starts no program with a longer variable.
+const VARIABLE_BYTES_MAX: usize = 128 << 10;
+/// The room for the variables of a message. With its arguments, a program may have 2 MiB on Linux, and 1 MiB on macOS.
+const VARIABLES_BYTES_MAX: usize = 512 << 10;
 
 /// A request, and the command to run for it.
 pub(super) struct Job {
@@ -64,13 +70,43 @@ pub(crate) fn prepare(
 ) -> Option<Command> {
     let (program, arguments) = words.split_first()?;
     let mut command = Command::new(program);
-    command.args(arguments).env("BROKY_SERVER", servers).env("BROKY_KEY", OsString::from_vec(key.to_vec()));
-    for (name, value) in headers.iter().filter(|(_, value)| !value.contains(&0)) {
+    command.args(arguments).env("BROKY_SERVER", servers).env_remove("BROKY_OMITTED");
+    let mut variables = vec![("BROKY_KEY".to_owned(), key)];
+    for (name, value) in headers {
         let prefix = if TRACE_HEADERS.contains(&name.as_str()) { "" } else { "BROKY_HEADER_" };
         let name = name.to_ascii_uppercase().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-        command.env(format!("{prefix}{name}"), OsString::from_vec(value.to_vec()));
+        variables.push((format!("{prefix}{name}"), value));
+    }
+    let omitted = set_fitting(&mut command, variables);
+    if let Some(name) = omitted.first() {
+        say!(
+            "broky: the command lacks {name:.60}, which no environment can hold; omitted variables: {}",
+            omitted.len()
+        );
+        command.env("BROKY_OMITTED", omitted.len().to_string());
     }
     // Start the command in its own process group, so that Ctrl-C reaches only broky, and the command can finish.
     command.stdin(Stdio::piped()).process_group(0);
     Some(command)
+}
+
+/// Sets the variables that the system accepts, the smallest first. Returns the names of the others.
+fn set_fitting(command: &mut Command, mut variables: Vec<(String, &[u8])>) -> Vec<String> {
+    // Each variable also has `=`, a final NUL, and a pointer.
+    let size = |(name, value): &(String, &[u8])| name.len() + value.len() + 2;
+    variables.sort_by_key(size);
+    let mut total_bytes = 0;
+    let mut omitted = Vec::new();
+    for variable in variables {
+        let bytes = size(&variable);
+        let (name, value) = variable;
+        total_bytes += bytes + size_of::<usize>();
+        if bytes <= VARIABLE_BYTES_MAX && total_bytes <= VARIABLES_BYTES_MAX && !value.contains(&0) {
+            command.env(name, OsStr::from_bytes(value));
+        } else {
+            command.env_remove(&name);
+            omitted.push(name);
+        }
+    }
+    omitted
 }

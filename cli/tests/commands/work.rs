@@ -39,6 +39,27 @@ fn command_gets_the_job_and_its_variables() {
 }
 
 #[test]
+fn headers_that_no_environment_can_hold_do_not_fail_the_job() {
+    let node = ServedNode::start_with(&["--message-max", "3MiB"]);
+    let script = r#"echo "$(cat) $BROKY_KEY $BROKY_HEADER_A ${#BROKY_HEADER_0} ${BROKY_OMITTED:-none}""#;
+    let mut worker = start(&mut worker(&node, &[], script));
+    let longest = (128 << 10) - "BROKY_HEADER_0=\0".len();
+    for (count, value, shown) in [
+        (1, "x".repeat(longest), format!("{longest} none")),
+        (1, "x".repeat(longest + 1), "0 1".to_owned()),
+        (1, "x".repeat(1_000_000), "0 1".to_owned()),
+        (1, "\0".to_owned(), "0 1".to_owned()),
+        (30, "x".repeat(100_000), "100000 25".to_owned()),
+    ] {
+        let mut job = serde_json::json!({"key": "q", "payload": "job", "headers": {"a": "small"}});
+        (0..count).for_each(|n| job["headers"]["0".repeat(n + 1)] = value.clone().into());
+        node.run(&["push", "--json"]).finish(job.to_string().as_bytes()).with_code(0);
+        assert_eq!(worker.read_line(), format!("job q small {shown}\n"));
+    }
+    worker.until_said("the command lacks BROKY_HEADER_0");
+}
+
+#[test]
 fn failed_command_is_retried_and_its_stderr_becomes_the_error() {
     let node = ServedNode::start();
     let flags = ["--max-attempts", "2", "--backoff", "10ms"];
@@ -65,7 +86,8 @@ fn ctrl_c_lets_the_running_commands_finish() {
     fs::write(gate, "").unwrap();
     assert!(worker.wait().with_code(130).stdout.is_empty());
     let left = json(&node, "jobs q");
-    assert_eq!([&left["payload"], &left["state"], &left["error"]], ["3", "waiting", ""]);
+    assert_eq!([&left["payload"], &left["state"]], ["3", "waiting"]);
+    assert!(left["error"].is_null(), "{left}");
 }
 
 #[test]
