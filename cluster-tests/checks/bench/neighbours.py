@@ -214,9 +214,11 @@ class Broky(Subscriber):
         return feed
 
     def read(self, count: int, *arguments: str) -> None:
-        output = self.broker.output("sub", *arguments, "--quiet", "--format", "%k\\n")
-        # On a full node, a resume also reports the evicted messages of other keys.
-        expect(f"the messages of sub {arguments}", output.count("\n") - output.count("broky: gap: "), count)
+        reader = self.broker.run("sub", *arguments, "--quiet", "--format", "%k\\n", stdout=PIPE, stderr=PIPE)
+        output, said = reader.communicate(timeout=180)
+        # On a full node, a resume also reports the evicted messages of other keys, and then ends with 1.
+        assert reader.returncode == 0 or b"the output is incomplete" in said, f"sub {arguments}: {said.decode()}"
+        expect(f"the messages of sub {arguments}", output.count(b"\n"), count)
 
     def subscribe(self, connections: int, each: int) -> None:
         with self.crowd(connections, PLAIN_OFFER) as links:
