@@ -38,7 +38,8 @@ async fn find(cluster: &Cluster<'_>, own: &Topology, is_enough: impl Fn(&[String
         own.nodes.iter().map(|node| async move { (&node.address, map_at(&node.address).await) }).collect();
     let (mut side, mut is_split) = (Vec::new(), false);
     while let Some((address, map)) = answers.next().await {
-        match map {
+        // Through a tunnel, a published address can lead to an unrelated cluster. That proves no split.
+        match map.filter(|map| map.cluster_id == own.cluster_id) {
             Some(map) if is_beyond(&map, own) || is_beyond(own, &map) => is_split = true,
             Some(_) => side.push(address.clone()),
             None => {}

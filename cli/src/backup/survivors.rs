@@ -111,7 +111,9 @@ fn within_patterns_max() -> impl FnMut(&Loaded, &Loaded) -> bool {
 impl Survivors {
     /// Asks the given nodes, and those in their cluster map. Also returns the number of nodes in that map.
     async fn find(cluster: &Cluster<'_>, only: Option<Vec<String>>) -> (Self, usize) {
-        let members = known_map(&cluster.client).await.map(|map| map.nodes.clone()).unwrap_or_default();
+        let map = known_map(&cluster.client).await;
+        let members = map.as_ref().map(|map| map.nodes.clone()).unwrap_or_default();
+        let mut own = map.map(|map| Bytes::copy_from_slice(&map.cluster_id.0));
         let mut addresses = cluster.nodes.server.clone();
         addresses
             .extend(members.iter().map(|node| node.address.clone()).filter(|it| !cluster.nodes.server.contains(it)));
@@ -119,7 +121,8 @@ impl Survivors {
         let mut nodes = Vec::<Survivor>::new();
         for answer in join_all(addresses.iter().map(|it| timeout(ANSWER_TIMEOUT, Survivor::ask(it)))).await {
             let Ok(Some(node)) = answer else { continue };
-            if nodes.first().is_some_and(|first| first.cluster_id() != node.cluster_id()) {
+            own = own.or_else(|| node.cluster_id().cloned());
+            if node.cluster_id() != own.as_ref() {
                 say!("broky: {} is left out, because it is in another cluster", node.address);
             } else if nodes.iter().all(|known| known.incarnation() != node.incarnation()) {
                 nodes.push(node);

@@ -26,7 +26,7 @@ use crate::upgraded::Upgraded;
 /// A client of a broky cluster. A clone is another handle to the same client.
 ///
 /// The client needs the address of one running node, and learns the other addresses from that node. Every node accepts
-/// every request.
+/// every request. The client uses a learnt address only if it leads to the same cluster.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
@@ -344,7 +344,7 @@ impl Client {
 
     /// Watches the cluster map: yields the current map, then each newer one. All watches and producers of a client
     /// share one stream. When that stream breaks, the client opens another one to any node. Map versions only increase.
-    /// The exception is a new cluster at the same addresses: it has another cluster id, and its versions start again.
+    /// The exception is a new cluster at a given address: it has another cluster id, and its versions start again.
     ///
     /// # Errors
     /// [`ConnectError::Closed`] once the client is closed.

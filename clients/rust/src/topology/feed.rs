@@ -7,7 +7,7 @@
 //!
 //! **Invariant:** the client's map version never goes back. When a lagging node sends an older map than the client has,
 //! the client moves to another node. The exception is a map with another cluster id. Then a new cluster has replaced
-//! the old one, and its versions are not comparable with the old ones.
+//! the old one at a given address, and its versions are not comparable with the old ones.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, Weak};

@@ -13,6 +13,7 @@ use thiserror::Error;
 
 pub use self::feed::TopologyWatch;
 pub(crate) use self::feed::{Feed, Haste};
+pub(crate) use self::search::decode as decode_map;
 use crate::transport::{CallError, ConnectError};
 
 /// Why the client could not get the cluster map. The call has changed nothing.

@@ -62,7 +62,7 @@ async fn ask(pool: Arc<Pool>, address: Arc<str>, known: Option<Arc<Topology>>) -
 }
 
 /// Decodes a map that a node has sent.
-pub(super) fn decode(message: Option<Result<Bytes, CallError>>) -> Result<Topology, CallError> {
+pub(crate) fn decode(message: Option<Result<Bytes, CallError>>) -> Result<Topology, CallError> {
     let message = message.ok_or_else(CallError::ended)??;
     Topology::new(TopologyResponse::decode(message).map_err(CallError::invalid)?)
 }

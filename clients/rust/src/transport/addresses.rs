@@ -5,6 +5,9 @@
 //! backoff time that doubles with each failure. The client still tries it last, because all other addresses may fail
 //! too.
 //!
+//! An address from the map can also lead to another cluster, as a loopback address does on another machine. So only the given
+//! addresses decide which cluster is the client's. At any other address, a connection must first prove its cluster.
+//!
 //! An address is *near* when its node is in the client's zone. It comes first, unless it has failed since its last answer.
 //!
 //! Only an answer to a call resets the backoff. A successful connect is not enough, because the kernel completes TCP
@@ -13,6 +16,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use broky_proto::id::ClusterId;
 use tokio::time::Instant;
 
 /// After a failure, an address moves to the end of the connection order for some time. The time starts at `SHUN_FIRST`,
@@ -26,6 +30,8 @@ pub(super) struct Addresses {
     all: Vec<Known>,
     /// The address of the node that is set aside.
     aside: Option<Arc<str>>,
+    /// The cluster of the latest map.
+    pub(super) cluster: Option<ClusterId>,
 }
 
 #[derive(Debug)]
@@ -67,7 +73,7 @@ impl Known {
 
 impl Addresses {
     pub(super) fn new(given: Vec<Arc<str>>) -> Self {
-        Self { all: given.into_iter().map(|address| Known::new(address, true)).collect(), aside: None }
+        Self { all: given.into_iter().map(|address| Known::new(address, true)).collect(), aside: None, cluster: None }
     }
 
     /// Adds the addresses of a new cluster map. Removes addresses of earlier maps that the new map does not list.
@@ -79,6 +85,11 @@ impl Addresses {
             }
         }
         self.all.iter_mut().for_each(|known| known.is_near = near.contains(&&*known.address));
+    }
+
+    /// The cluster that a new connection to this address must prove. `None` for a given address.
+    pub(super) fn required_cluster(&self, address: &str) -> Option<ClusterId> {
+        self.cluster.filter(|_| !self.find(address).is_some_and(|known| known.is_given))
     }
 
     /// Notes the node that the latest map has set aside. It does not count as near.

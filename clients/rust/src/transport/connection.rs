@@ -8,6 +8,7 @@ use std::time::Duration;
 use broky_net::http2::{Broken, KeepAlive, Window, WindowBudget};
 use broky_net::tls::{Alert, ClientTls, Stream};
 use broky_proto::frame::encode;
+use broky_proto::id::ClusterId;
 use broky_proto::v1::HeartbeatsRequest;
 use broky_proto::{HEARTBEATS_HEADER, NAME_HEADER};
 use http::HeaderValue;
@@ -23,6 +24,7 @@ use super::call::{Method, Responses};
 use super::framing::Caller;
 use super::kept::{Lease, STREAMS_MAX, Streams};
 use super::life::Life;
+use super::probe::prove_cluster;
 use super::status::CallError;
 use super::token::{Bearer, Token};
 use crate::backoff::random;
@@ -175,27 +177,35 @@ impl Settings {
 }
 
 impl Connection {
-    /// Connects to `address`, `host:port`, within the timeout.
-    pub(super) async fn dial(address: &Arc<str>, settings: &Settings, streams: Arc<Streams>) -> Result<Self, String> {
+    /// Connects to `address`, `host:port`, within the timeout. With a `cluster`, fails unless the node belongs to it.
+    pub(super) async fn dial(
+        address: &Arc<str>,
+        settings: &Settings,
+        cluster: Option<ClusterId>,
+        streams: Arc<Streams>,
+    ) -> Result<Self, String> {
         let limit = settings.connect_timeout;
         let bearer = match &settings.token {
             Some(token) => Some(token.bearer(limit).await?),
             None => None,
         };
-        let dialed = tokio::time::timeout(limit, Self::dial_unbounded(address, settings, bearer, streams)).await;
+        let dialed =
+            tokio::time::timeout(limit, Self::dial_unbounded(address, settings, cluster, bearer, streams)).await;
         dialed.map_err(|_| format!("no connection within {limit:?}"))?
     }
 
     async fn dial_unbounded(
         address: &Arc<str>,
         settings: &Settings,
+        cluster: Option<ClusterId>,
         bearer: Option<Bearer>,
         streams: Arc<Streams>,
     ) -> Result<Self, String> {
         let begun = Instant::now();
         let mut alert = Alert::default();
         let stream = alert.watch(open_socket(address, settings).await?);
-        streams.answer_due.get_or_init(|| Instant::now() + 2 * begun.elapsed());
+        let round_trips = if cluster.is_some() { 2 } else { 1 };
+        streams.answer_due.get_or_init(|| Instant::now() + 2 * round_trips * begun.elapsed());
         let patience = (OFFER_TIMEOUT + 4 * begun.elapsed()).min(settings.connect_timeout / 2);
         let caller = match settings.is_grpc_only {
             true => Caller::begin_http2(address, stream, settings).await,
@@ -222,6 +232,9 @@ impl Connection {
             is_suspect: Arc::default(),
         };
         connection.ask_for_heartbeats();
+        if let Some(cluster) = cluster {
+            prove_cluster(&connection, cluster).await?;
+        }
         Ok(connection)
     }
 

@@ -6,6 +6,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use broky_proto::id::ClusterId;
 use tokio::sync::{OnceCell, oneshot};
 use tokio::time::Instant;
 
@@ -39,7 +40,8 @@ pub(super) struct Streams {
     leases: AtomicUsize,
     /// Number of open streams that carry the cluster map. These streams carry little data, so they need no room.
     map_leases: AtomicUsize,
-    /// Set when the socket is open: the time by which a working node answers the offer of the plain framing.
+    /// Set when the socket is open: the time by which a working node has answered the offer of the plain framing, and has
+    /// proven its cluster.
     pub(super) answer_due: OnceLock<Instant>,
     /// Dropping this ends the connection's heartbeats, so that the connection closes.
     pub(super) heartbeats: OnceLock<oneshot::Sender<()>>,
@@ -118,9 +120,13 @@ impl Kept {
 
 impl Dial {
     /// The connection, or the error of the one attempt that all its streams share.
-    pub(super) async fn connection(&self, settings: &Settings) -> Result<Connection, String> {
+    pub(super) async fn connection(
+        &self,
+        settings: &Settings,
+        cluster: Option<ClusterId>,
+    ) -> Result<Connection, String> {
         // The future of a TLS handshake is large, and most streams only wait.
-        let dial = || Box::pin(Connection::dial(&self.address, settings, Arc::clone(&self.streams)));
+        let dial = || Box::pin(Connection::dial(&self.address, settings, cluster, Arc::clone(&self.streams)));
         self.outcome.get_or_init(dial).await.clone()
     }
 

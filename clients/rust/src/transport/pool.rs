@@ -125,6 +125,7 @@ impl Pool {
                 Dialing::Shared | Dialing::Requests => self.kept_for(dialing).reserve(&self.settings, &address),
             };
             let settings = self.settings.clone();
+            let cluster = lock(&self.addresses).required_cluster(&address);
             // The offer takes a further round trip. That must not let a near node overtake the distant one that is wanted.
             let earlier = lock(&latest).replace(Arc::clone(&dial));
             let begins = earlier.and_then(|earlier| earlier.answer_due()).filter(|due| *due > Instant::now());
@@ -132,7 +133,7 @@ impl Pool {
                 if let Some(begins) = begins {
                     tokio::time::sleep_until(begins).await;
                 }
-                match dial.connection(&settings).await {
+                match dial.connection(&settings, cluster).await {
                     Ok(connection) => Ok((connection, lease)),
                     Err(error) => Err(Attempt { address: address.to_string(), error }),
                 }
@@ -213,7 +214,9 @@ impl Pool {
 
     /// Opens a new connection to this address.
     pub(crate) async fn dial(&self, address: &Arc<str>) -> Result<Connection, String> {
-        Connection::dial(address, &self.settings, Arc::default()).await.inspect_err(|_| self.handle_failure(address))
+        let cluster = lock(&self.addresses).required_cluster(address);
+        let dialed = Connection::dial(address, &self.settings, cluster, Arc::default()).await;
+        dialed.inspect_err(|_| self.handle_failure(address))
     }
 
     /// Every known address, in the order to try them.
@@ -248,6 +251,7 @@ impl Pool {
                 .call_once(|| tracing::warn!(zone, "no node is in the zone of this client: it reads from any node"));
         }
         let mut addresses = lock(&self.addresses);
+        addresses.cluster = Some(map.cluster_id);
         addresses.learn(&map.addresses(), &near);
         addresses.set_aside(map.aside());
     }

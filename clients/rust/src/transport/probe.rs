@@ -1,4 +1,4 @@
-//! Checks whether a node answers at an address.
+//! Checks whether a node answers at an address, and to which cluster it belongs.
 //!
 //! An open connection proves little, because the kernel accepts connections for a paused node. So a probe asks for the
 //! cluster map, which every node has. The client can then use the stream to follow the map.
@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use broky_proto::frame::encode;
+use broky_proto::id::ClusterId;
 use broky_proto::v1::{ErrorCode, TopologyRequest};
 
 use super::body::RequestBody;
@@ -14,11 +15,22 @@ use super::connection::Connection;
 use super::kept::Lease;
 use super::pool::Pool;
 use super::status::CallError;
+use crate::topology::decode_map;
 
 /// Opens a stream on which the node sends its current cluster map, then each newer one.
 pub(crate) async fn ask_topology(connection: &Connection, place: Lease) -> Result<Responses, CallError> {
     let request = RequestBody::Once(encode(&TopologyRequest {}));
     connection.call(Method::Topology, request, place).await
+}
+
+/// Checks that the node of a new connection belongs to `cluster`.
+pub(super) async fn prove_cluster(connection: &Connection, cluster: ClusterId) -> Result<(), String> {
+    let mut responses = ask_topology(connection, connection.map_lease()).await.map_err(|error| error.to_string())?;
+    let found = decode_map(responses.next().await).map_err(|error| error.to_string())?.cluster_id;
+    if found != cluster {
+        return Err(format!("this published address leads to the cluster {found}, and not to {cluster}"));
+    }
+    Ok(())
 }
 
 impl Pool {

@@ -485,3 +485,38 @@ async fn stream_tries_a_second_node_when_the_first_was_silent_for_the_whole_time
         assert_eq!(brokers[0].lock().subscriptions.opened_at, [1 - silent]);
     }
 }
+
+#[tokio::test]
+async fn published_address_of_another_cluster_carries_no_call() {
+    let given = Broker::start().await;
+    let other = Broker::start().await;
+    other.lock().map.cluster_id = [8; 16];
+    given.lock().map.nodes = vec![other.address()];
+    let client = connect(std::slice::from_ref(&given)).await;
+    let producer = client.producer().unwrap();
+    in_time(producer.push_detached(Message::new("a", "first"))).await.unwrap();
+    in_time(producer.flush()).await;
+    assert_eq!((given.payloads(), other.payloads()), (vec!["first".to_owned()], Vec::new()));
+
+    given.kill().await;
+    let error = in_time(client.subscribe(SubscribeOptions::new(["*"]))).await.unwrap_err();
+    assert!(error.to_string().contains("leads to the cluster"), "{error}");
+    assert!(other.lock().subscriptions.opens.is_empty());
+}
+
+#[tokio::test]
+async fn client_follows_a_new_cluster_at_its_given_address_to_the_other_nodes() {
+    let (brokers, client) = start(2).await;
+    let mut watch = client.watch_topology().unwrap();
+    for broker in &brokers {
+        broker.kill().await;
+    }
+    brokers[0].lock().map.cluster_id = [8; 16];
+    for broker in &brokers {
+        broker.revive().await;
+    }
+    while in_time(watch.next()).await.unwrap().cluster_id.0 != [8; 16] {}
+    brokers[0].kill().await;
+    in_time(client.subscribe(SubscribeOptions::new(["*"]))).await.unwrap();
+    assert_eq!(brokers[0].lock().subscriptions.opened_at, [1]);
+}
