@@ -6,9 +6,11 @@
 //!
 //! A *compact* token has version 2, and its `Resume` has `packed` instead of `cursors`.
 
+use bytes::Bytes;
 use prost::Message as _;
 use thiserror::Error;
 
+use crate::SYSTEM_PREFIX;
 use crate::id::ClusterId;
 use crate::v1::{PackedCursors, Resume};
 
@@ -82,6 +84,58 @@ pub fn decode_token(token: &[u8]) -> Result<Resume, TokenError> {
     }
     ClusterId::from_bytes(&resume.cluster_id).ok_or(TokenError::Content)?;
     Ok(resume)
+}
+
+/// An element of a pattern: `*`, `?`, or one byte to match.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Part {
+    /// Any bytes, also none.
+    Any,
+    /// Any one byte.
+    One,
+    /// This byte.
+    Byte(u8),
+}
+
+/// The elements of a pattern.
+#[must_use]
+pub fn parts(pattern: &[u8]) -> Vec<Part> {
+    let mut bytes = pattern.iter();
+    let mut parts = Vec::new();
+    while let Some(byte) = bytes.next() {
+        parts.push(match byte {
+            b'*' => Part::Any,
+            b'?' => Part::One,
+            b'\\' => Part::Byte(*bytes.next().unwrap_or(&b'\\')),
+            byte => Part::Byte(*byte),
+        });
+    }
+    parts
+}
+
+/// Whether a key can match a pattern of each list. If none can, a position of one subscription says nothing about the other.
+///
+/// The comparison skips the text between a pattern's first and last `*`, so in rare cases the result is wrongly true.
+#[must_use]
+pub fn may_share_key(earlier: &[Bytes], later: &[Bytes]) -> bool {
+    let parse = |pattern: &Bytes| (pattern.starts_with(SYSTEM_PREFIX), parts(pattern));
+    let earlier: Vec<_> = earlier.iter().map(parse).collect();
+    later.iter().map(parse).any(|(is_system, new)| {
+        let mut of_same_kind = earlier.iter().filter(|(was_system, _)| *was_system == is_system);
+        of_same_kind.any(|(_, old)| {
+            may_begin_alike(old.iter(), new.iter()) && may_begin_alike(old.iter().rev(), new.iter().rev())
+        })
+    })
+}
+
+fn may_begin_alike<'a>(mut one: impl Iterator<Item = &'a Part>, mut other: impl Iterator<Item = &'a Part>) -> bool {
+    loop {
+        match (one.next(), other.next()) {
+            (Some(Part::Any), _) | (_, Some(Part::Any)) | (None, None) => return true,
+            (Some(a), Some(b)) if a == b || *a == Part::One || *b == Part::One => {}
+            (Some(_), _) | (None, Some(_)) => return false,
+        }
+    }
 }
 
 #[cfg(test)]

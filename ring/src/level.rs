@@ -32,6 +32,7 @@ impl Level {
     /// 0.7.0: in `PubSub`, each subject of signed tokens has its own retry keys, and resume tokens can have suffixes.
     pub const PUBSUB: Self = Self(10);
     /// 0.8.0: retries have one kind of identity, and replicas keep the messages that a rejecting group has not read.
+    /// Resume tokens of `PubSub` have patterns.
     pub const KEEPING: Self = Self(11);
     /// The level of this program.
     pub const CURRENT: Self = Self::KEEPING;

@@ -268,7 +268,13 @@ async fn wrong_token_or_request_is_named() {
     let token = client.live_token().await;
     let narrow = SubscribeRequest { key_partitions: vec!["eu".into()], ..after("") };
     let narrow_token = next(&mut client.subscribe(narrow).await.unwrap()).await.resume_token;
+    let long = SubscribeRequest { patterns: (0..100).map(|number| format!("orders.{number}")).collect(), ..after("") };
+    let long_token = next(&mut client.subscribe(long).await.unwrap()).await.resume_token;
+    let resumed = |pattern: &str, token| SubscribeRequest { patterns: vec![pattern.into()], ..after(token) };
+    client.subscribe(resumed("orders.7", &long_token)).await.unwrap();
     let invalid = [
+        (resumed("refunds.*", &token), "belongs to another subscription"),
+        (resumed("refunds.*", &long_token), "belongs to another subscription"),
         (after(&token[..token.len() - 4]), "cut or altered"),
         (after(&narrow_token), "lacked some of these key_partitions"),
         (SubscribeRequest { start: 9, ..after("") }, "start must be"),

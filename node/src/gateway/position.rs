@@ -10,6 +10,9 @@
 //! Packing takes too long for a stream that needs an id after each message. So version 2 has the latest changes before the
 //! packed offsets: a byte with their number, and then a vbucket and an offset for each.
 //!
+//! A token of `PubSub` stays valid when patterns change, but must not pass for that of an unrelated subscription. So version 3
+//! is version 2 with patterns before the changes: a byte with their length, and then each one after a byte with its own length.
+//!
 //! A reader can also append [suffixes](suffix_of) to its id, so that the node sends only the changes. Nodes before 0.7.0 reject them.
 
 use std::collections::BTreeSet;
@@ -18,12 +21,16 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use broky_proto::id::{Token, VBucketCount};
 use broky_proto::pack::{pack, unpack};
+use broky_proto::resume::may_share_key;
 use broky_proto::v1;
 use bytes::{Buf as _, Bytes};
 use thiserror::Error;
 
+use crate::worker::common_prefix;
+
 const VERSION: u8 = 1;
 const VERSION_WITH_CHANGES: u8 = 2;
+const VERSION_WITH_PATTERNS: u8 = 3;
 /// An id has at most this many changes that are not packed.
 const ID_CHANGES_MAX: u8 = 32;
 const CLUSTER_ID_BYTES: usize = 16;
@@ -38,10 +45,12 @@ const CHANGES_MAX: usize = 1024;
 pub(super) enum IdError {
     #[error("Last-Event-ID or `after` is no event id of broky, or is cut or altered")]
     Damaged,
-    #[error("the event id has version {0}, and this node knows versions up to {VERSION_WITH_CHANGES}")]
+    #[error("the event id has version {0}, and this node knows versions up to {VERSION_WITH_PATTERNS}")]
     Version(u8),
     #[error("the event id belongs to a subscription with other patterns or partitions")]
     OtherSubscription,
+    #[error("the event id belongs to a subscription with no key in common")]
+    OtherKeys,
 }
 
 /// The next offset of a subscription in each of its vbuckets. Offsets only grow.
@@ -50,6 +59,8 @@ pub(super) enum IdError {
 pub(super) struct Position {
     /// The checksum of the patterns and key_partitions.
     filter: u32,
+    /// The encoded patterns. Empty when the ids have none.
+    patterns: Box<[u8]>,
     packed: Box<[u8]>,
     /// Vbuckets and offsets that are not in `packed` yet.
     changes: Vec<(u32, u64)>,
@@ -58,20 +69,32 @@ pub(super) struct Position {
 impl Position {
     /// A position without any offset.
     pub(super) fn new(open: &v1::Open) -> Self {
-        Self { filter: filter_of(open), packed: pack(&[]).into(), changes: Vec::new() }
+        Self { filter: filter_of(open), patterns: Box::default(), packed: pack(&[]).into(), changes: Vec::new() }
+    }
+
+    /// A position whose ids have the patterns, or their common beginning if they are long. Nodes before 0.8.0 reject these ids.
+    pub(super) fn with_patterns(open: &v1::Open) -> Self {
+        let encoded = encode_patterns(&open.patterns).or_else(|| {
+            let prefix = Some(common_prefix(&open.patterns)).filter(|prefix| !prefix.is_empty())?;
+            encode_patterns(&[[&*prefix, b"*"].concat().into()])
+        });
+        Self { patterns: encoded.unwrap_or_default().into(), ..Self::new(open) }
     }
 
     /// Reads an event id for the subscription `open`, in a cluster with this many `vbuckets`.
     pub(super) fn resume(id: &[u8], open: &v1::Open, vbuckets: usize) -> Result<v1::Resume, IdError> {
-        let (filter, resume) = Self::read(id, vbuckets)?;
+        let (filter, _, resume) = Self::read(id, vbuckets)?;
         if filter == filter_of(open) { Ok(resume) } else { Err(IdError::OtherSubscription) }
     }
 
-    /// Like [`Position::resume`], but `open` may have other patterns, and fewer key_partitions. An offset holds for each key.
+    /// Like [`Position::resume`], but `open` may have changed patterns, and fewer key_partitions. An offset holds for each key.
     pub(super) fn resume_changed(id: &[u8], open: &v1::Open, vbuckets: VBucketCount) -> Result<v1::Resume, IdError> {
-        let (filter, mut resume) = Self::read(id, vbuckets.len())?;
+        let (filter, patterns, mut resume) = Self::read(id, vbuckets.len())?;
         if filter == filter_of(open) {
             return Ok(resume);
+        }
+        if !patterns.is_empty() && !may_share_key(&patterns, &open.patterns) {
+            return Err(IdError::OtherKeys);
         }
         let vbucket_of = |partition: &Bytes| u32::from(vbuckets.vbucket_of(Token::of(partition, b"")).0);
         let narrowed: BTreeSet<u32> = open.key_partitions.iter().map(vbucket_of).collect();
@@ -80,24 +103,31 @@ impl Position {
         if resume.cursors.len() >= needed { Ok(resume) } else { Err(IdError::OtherSubscription) }
     }
 
-    /// The checksum of the subscription, and its position.
-    fn read(id: &[u8], vbuckets: usize) -> Result<(u32, v1::Resume), IdError> {
+    /// The checksum of the subscription, its patterns if the id has them, and its position.
+    fn read(id: &[u8], vbuckets: usize) -> Result<(u32, Vec<Bytes>, v1::Resume), IdError> {
         let mut parts = trimmed(id).split(|byte| *byte == b'.');
         let bytes = URL_SAFE_NO_PAD.decode(parts.next().unwrap_or_default()).map_err(|_| IdError::Damaged)?;
         let checked = bytes.split_last_chunk().filter(|(it, crc)| crc32fast::hash(it) == u32::from_le_bytes(**crc));
         let (version, rest) = checked.and_then(|(content, _)| content.split_first()).ok_or(IdError::Damaged)?;
-        if ![VERSION, VERSION_WITH_CHANGES].contains(version) {
+        if !(VERSION..=VERSION_WITH_PATTERNS).contains(version) {
             return Err(IdError::Version(*version));
         }
         let (cluster_id, rest) = rest.split_at_checked(CLUSTER_ID_BYTES).ok_or(IdError::Damaged)?;
-        let (filter, packed) = rest.split_first_chunk().ok_or(IdError::Damaged)?;
+        let (filter, mut packed) = rest.split_first_chunk().ok_or(IdError::Damaged)?;
+        let mut patterns = Vec::new();
+        if *version == VERSION_WITH_PATTERNS {
+            let mut list = take_counted(&mut packed)?;
+            while !list.is_empty() {
+                patterns.push(Bytes::copy_from_slice(take_counted(&mut list)?));
+            }
+        }
         let cursor = |(vbucket, offset)| v1::Cursor { vbucket, offset, ..v1::Cursor::default() };
         let offsets = if *version == VERSION { unpack(packed) } else { unpack_with_changes(packed) };
         let offsets = offsets.and_then(|offsets| with_suffixes(offsets, parts));
         // Forty bytes can name 32,768 vbuckets. One that the cluster lacks is enough to get the subscription rejected.
         let cursors = offsets.ok_or(IdError::Damaged)?.into_iter().take(vbuckets + 1).map(cursor).collect();
         let resume = v1::Resume { cluster_id: Bytes::copy_from_slice(cluster_id), cursors, ..v1::Resume::default() };
-        Ok((u32::from_le_bytes(*filter), resume))
+        Ok((u32::from_le_bytes(*filter), patterns, resume))
     }
 
     /// Moves a vbucket to `offset`, unless it is further already.
@@ -120,7 +150,7 @@ impl Position {
     /// The event id of this position.
     pub(super) fn id(&mut self, cluster_id: &[u8]) -> String {
         self.pack_changes();
-        self.encode(VERSION, cluster_id, &[])
+        self.encode(cluster_id, None)
     }
 
     /// An id that is a little longer, but packs the offsets only now and then. Nodes before 0.6.0 reject it.
@@ -133,16 +163,22 @@ impl Position {
             changes.extend_from_slice(&vbucket.to_le_bytes());
             changes.extend_from_slice(&offset.to_le_bytes());
         }
-        self.encode(VERSION_WITH_CHANGES, cluster_id, &changes)
+        self.encode(cluster_id, Some(&changes))
     }
 
     /// About the length of [`Position::quick_id`].
     pub(super) fn id_bytes(&self) -> usize {
-        (2 * CLUSTER_ID_BYTES + self.changes.len() * CHANGE_BYTES + self.packed.len()) * 4 / 3
+        (2 * CLUSTER_ID_BYTES + self.patterns.len() + self.changes.len() * CHANGE_BYTES + self.packed.len()) * 4 / 3
     }
 
-    fn encode(&self, version: u8, cluster_id: &[u8], changes: &[u8]) -> String {
-        let mut bytes = [&[version][..], cluster_id, &self.filter.to_le_bytes(), changes, &self.packed].concat();
+    fn encode(&self, cluster_id: &[u8], changes: Option<&[u8]>) -> String {
+        let (version, changes) = match changes {
+            _ if !self.patterns.is_empty() => (VERSION_WITH_PATTERNS, changes.unwrap_or(&[0])),
+            Some(changes) => (VERSION_WITH_CHANGES, changes),
+            None => (VERSION, &[][..]),
+        };
+        let mut bytes =
+            [&[version][..], cluster_id, &self.filter.to_le_bytes(), &self.patterns, changes, &self.packed].concat();
         bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
         URL_SAFE_NO_PAD.encode(bytes)
     }
@@ -201,7 +237,24 @@ pub(super) fn trimmed(id: &[u8]) -> &[u8] {
     id.strip_prefix("\u{feff}".as_bytes()).unwrap_or(id).trim_ascii()
 }
 
-/// Reads the offsets of an id of version 2.
+/// `None` when the patterns are too long for an id.
+fn encode_patterns(patterns: &[Bytes]) -> Option<Vec<u8>> {
+    let bytes: usize = patterns.iter().map(|pattern| 1 + pattern.len()).sum();
+    let mut encoded = vec![u8::try_from(bytes).ok()?];
+    for pattern in patterns {
+        encoded.push(pattern.len().try_into().ok()?);
+        encoded.extend_from_slice(pattern);
+    }
+    Some(encoded)
+}
+
+/// Takes a byte with a length, and returns that many bytes after it.
+fn take_counted<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], IdError> {
+    let count = bytes.split_off_first().ok_or(IdError::Damaged)?;
+    bytes.split_off(..usize::from(*count)).ok_or(IdError::Damaged)
+}
+
+/// Reads the offsets of an id of version 2 or 3.
 fn unpack_with_changes(bytes: &[u8]) -> Option<Vec<(u32, u64)>> {
     let (count, mut rest) = bytes.split_first()?;
     let mut offsets = Vec::new();

@@ -71,7 +71,7 @@ pub(crate) use progress::Lag;
 pub use progress::ReaderReport;
 pub(crate) use recovery::{Recovered, Recovery};
 pub(crate) use request_bytes::InTransit;
-pub(crate) use responders::Sought;
+pub(crate) use responders::{Sought, common_prefix};
 pub(crate) use search::Search;
 pub(crate) use service::{StopWatch, shutting_down};
 pub(crate) use session::{

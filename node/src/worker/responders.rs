@@ -55,7 +55,7 @@ impl Departed {
 }
 
 /// A text with which all keys of these patterns begin.
-pub(super) fn common_prefix(patterns: &[Bytes]) -> Box<[u8]> {
+pub(crate) fn common_prefix(patterns: &[Bytes]) -> Box<[u8]> {
     let first = patterns.first().into_iter().flatten().take(PREFIX_BYTES_MAX).enumerate();
     let common =
         first.take_while(|(at, byte)| !b"*?\\".contains(byte) && patterns.iter().all(|it| it.get(*at) == Some(byte)));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use broky_proto::SYSTEM_PREFIX;
 use broky_proto::id::ClusterId;
 use broky_proto::limits::{KEY_PARTITIONS_MAX, PATTERN_BYTES_MAX, PATTERNS_MAX};
-use broky_proto::resume::{TokenError, decode_token, encode_token};
+use broky_proto::resume::{Part, TokenError, decode_token, encode_token, may_share_key, parts};
 use broky_proto::v1;
 use bytes::Bytes;
 
@@ -63,6 +63,15 @@ impl ResumeToken {
         patterns.is_empty() || options.patterns.iter().all(is_asked) && (key_partitions.is_empty() || has_partitions)
     }
 
+    /// Whether a message can match both `options` and the subscription of this token.
+    fn overlaps(&self, options: &SubscribeOptions) -> bool {
+        let v1::Resume { patterns, key_partitions, .. } = &self.resume;
+        let wanted = &options.key_partitions;
+        let shares_partition =
+            key_partitions.is_empty() || wanted.is_empty() || wanted.iter().any(|it| key_partitions.contains(it));
+        patterns.is_empty() || shares_partition && may_share_key(patterns, &options.patterns)
+    }
+
     /// The patterns of the token's subscription. Empty when the token does not contain them.
     #[must_use]
     pub fn patterns(&self) -> &[Bytes] {
@@ -81,28 +90,6 @@ impl ResumeToken {
     pub fn cluster_id(&self) -> Option<ClusterId> {
         ClusterId::from_bytes(&self.resume.cluster_id)
     }
-}
-
-/// An element of a pattern: `*`, `?`, or one byte to match.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Part {
-    Any,
-    One,
-    Byte(u8),
-}
-
-fn parts(pattern: &[u8]) -> Vec<Part> {
-    let mut bytes = pattern.iter();
-    let mut parts = Vec::new();
-    while let Some(byte) = bytes.next() {
-        parts.push(match byte {
-            b'*' => Part::Any,
-            b'?' => Part::One,
-            b'\\' => Part::Byte(*bytes.next().unwrap_or(&b'\\')),
-            byte => Part::Byte(*byte),
-        });
-    }
-    parts
 }
 
 /// Whether `pattern` matches every key that `other` matches. In rare cases the result is wrongly false. For example, it
@@ -138,8 +125,11 @@ pub enum Start {
     Live,
     /// The subscription begins with the oldest message that the nodes still have in memory.
     Earliest,
-    /// The subscription continues at the positions in the token, which may come from any subscription. If the token has
-    /// no position for a vbucket, the subscription gets only new messages of that vbucket.
+    /// The subscription continues at the positions in the token. If the token has no position for a vbucket, the
+    /// subscription gets only new messages of that vbucket.
+    ///
+    /// An added pattern begins at the token's position. A token is refused if its subscription has no key or no key_partition in
+    /// common with this one.
     Resume(ResumeToken),
 }
 
@@ -224,7 +214,7 @@ impl SubscribeOptions {
         self
     }
 
-    /// Checks the options against the limits of the protocol.
+    /// Checks the options against the limits of the protocol, and against their resume token.
     pub(super) fn check(&self) -> Result<(), SubscribeError> {
         let refuse = |words: String| Err(SubscribeError::Options(words));
         if self.patterns.is_empty() {
@@ -238,6 +228,14 @@ impl SubscribeOptions {
         }
         if self.key_partitions.len() > KEY_PARTITIONS_MAX {
             return refuse(format!("{} key_partitions; the limit is {KEY_PARTITIONS_MAX}", self.key_partitions.len()));
+        }
+        if let Start::Resume(token) = &self.start
+            && !token.overlaps(self)
+        {
+            let v1::Resume { patterns, key_partitions, .. } = &token.resume;
+            return refuse(format!(
+                "the resume token belongs to another subscription, with the patterns {patterns:?} and the key_partitions {key_partitions:?}"
+            ));
         }
         Ok(())
     }

@@ -383,3 +383,26 @@ async fn stream_nobody_reads_does_not_starve_its_neighbours() {
     };
     in_time(async { tokio::join!(pushing, reading) }).await;
 }
+
+#[tokio::test]
+async fn token_is_refused_unless_a_message_can_match_both_subscriptions() {
+    let (_broker, client) = start().await;
+    let options =
+        |patterns: &'static str, partition| SubscribeOptions::new(patterns.split(' ')).key_partitions([partition]);
+    for (earlier, later, partition, is_accepted) in [
+        ("orders.*", "orders.eu", "p", true),
+        ("orders.*", "refunds.* *.eu", "p", true),
+        ("a? b", "?a", "p", true),
+        ("orders.*", "orders.*", "q", false),
+        ("orders.*", "refunds.*", "p", false),
+        ("orders", "orders.eu", "p", false),
+        ("*.eu", "*.us", "p", false),
+        (r"a\*", "ab", "p", false),
+        ("*", "!system/events/*", "p", false),
+    ] {
+        let token = in_time(client.subscribe(options(earlier, "p"))).await.unwrap().resume_token().unwrap();
+        let error = in_time(client.subscribe(options(later, partition).start(Start::Resume(token)))).await.err();
+        assert_eq!(error.is_none(), is_accepted, "{earlier}, {later}: {error:?}");
+        assert!(error.is_none_or(|error| error.to_string().contains("another subscription")));
+    }
+}

@@ -82,7 +82,8 @@ impl Batches {
             ..v1::Open::default()
         };
         let start = start_of(&open, start, &resume_token, session.vbuckets())?;
-        let position = (!omit_tokens).then(|| Position::new(&open));
+        let new_position = if session.has_level(Level::KEEPING) { Position::with_patterns } else { Position::new };
+        let position = (!omit_tokens).then(|| new_position(&open));
         open.start = Some(v1::Start { start: Some(start.clone()) });
         let (mut deliveries, confirmed) = Deliveries::open(session, open).await?;
         deliveries.leave_when_aside();
@@ -264,6 +265,7 @@ fn bad_token(error: IdError) -> Refusal {
     let reason = match error {
         IdError::Damaged => "the resume_token is no token of this service, or is cut or altered",
         IdError::Version(_) => "the resume_token is from a newer version of broky",
+        IdError::OtherKeys => "the resume_token belongs to another subscription: its patterns match none of these keys",
         IdError::OtherSubscription => {
             "the resume_token belongs to a subscription that lacked some of these key_partitions"
         }
