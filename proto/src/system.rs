@@ -30,6 +30,8 @@ pub const KAFKA_POSITIONS: &str = "!system/kafka";
 pub const KAFKA_LOCK: &str = "!system/kafka-lock";
 /// The pattern of the group that is the lock of `pubmsg`. No program pushes to it, and every user may read an inbox.
 pub const PUBMSG_LOCK: &str = "!system/inbox/pubmsg";
+/// The key of `broky bench`, and the beginning of its further keys.
+pub const BENCH: &str = "!system/bench";
 /// The topics with the metrics of `lbroker` begin with this text.
 pub const LBROKER_METRICS: &str = "!system/metrics/";
 

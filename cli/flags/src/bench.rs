@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
+use broky_proto::system;
 use clap::{Args, ValueEnum};
+
+use crate::verify::parse_prefix;
 
 /// Measure a broker: throughput, or the latency of single messages and of requests.
 #[derive(Args, Clone, Debug)]
@@ -98,6 +101,11 @@ pub struct BenchArgs {
     /// only counts messages, and cannot check their order or measure latency.
     #[arg(long, value_name = "BYTES", default_value = "128", value_parser = parse_bytes)]
     pub size: usize,
+
+    /// For broky and MQTT: the key of the messages, or the start of several keys. The user must be allowed to push and subscribe
+    /// to `KEY*`. With the default, subscribers and groups with the pattern `*` do not get the messages.
+    #[arg(long, env = "BROKY_BENCH_KEY", default_value = system::BENCH, value_parser = parse_prefix)]
+    pub key: String,
 
     /// Number of key_partitions (for NATS: subjects), used in turn.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=10_000))]

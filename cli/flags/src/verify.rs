@@ -27,7 +27,7 @@ pub struct VerifyArgs {
     pub nodes: NodeFlags,
 }
 
-fn parse_prefix(text: &str) -> Result<String, String> {
+pub(crate) fn parse_prefix(text: &str) -> Result<String, String> {
     if text.contains(['*', '?', '\\']) || text.len() > PREFIX_BYTES_MAX {
         return Err(format!("a prefix is no pattern: it has no *, ? or \\, and at most {PREFIX_BYTES_MAX} bytes"));
     }

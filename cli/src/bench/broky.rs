@@ -1,7 +1,7 @@
 //! Measures broky through the Rust client, as any program would use it.
 //!
-//! The client sends each message to its vbucket's leader. `--read-from` decides which node subscribers read from. The
-//! keys and the pattern are the same as in the NATS benchmark. With several keys, the pattern has a wildcard.
+//! The client sends each message to its vbucket's leader. `--read-from` decides which node subscribers read from. With
+//! `--key b`, the keys and the pattern are the same as in the NATS benchmark. With several keys, the pattern has a wildcard.
 
 mod jobs;
 mod members;
@@ -19,6 +19,7 @@ use broky_proto::system::group_partition;
 use broky_shell::back_pressure::BackPressure;
 use broky_shell::connect::builder;
 use broky_shell::exit::{OrExit as _, UNAVAILABLE};
+use futures_util::future::join_all;
 
 use self::jobs::Enqueuer;
 pub(crate) use self::jobs::measure_scheduled;
@@ -39,8 +40,8 @@ const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Opens broky publishers and subscribers for one worker thread of the benchmark.
 pub(crate) struct Broky {
     plan: Plan,
-    /// The name of the group that this worker thread has created.
-    group: OnceCell<String>,
+    /// The name of the group that this worker thread has created, and the clients of its members.
+    group: OnceCell<(String, Vec<Client>)>,
 }
 
 impl Broky {
@@ -51,18 +52,21 @@ impl Broky {
         client.or_exit(UNAVAILABLE)
     }
 
-    /// Addresses of the nodes that subscribers may read from.
-    async fn sources(&self) -> Result<Vec<String>> {
+    /// Connects to the nodes that subscribers may read from.
+    async fn connect_to_sources(&self, streams: usize) -> Result<Client> {
         if self.plan.read_from == ReadFrom::Any {
-            return Ok(self.plan.addresses.clone());
+            return self.connect(&self.plan.addresses, streams).await;
         }
         let topology = self.topology().await?;
-        let leader = topology.vbucket_of(b"", Subject::new(self.plan.keys).of(0));
+        let leader = topology.vbucket_of(b"", Subject::new(&self.plan).of(0));
         let (leader, _) = topology.leader(leader).context("the first key's vbucket has no leader")?;
         let fits = |node: &&TopologyNode| self.plan.read_from.fits(node.address == leader.address);
         let sources: Vec<_> = topology.nodes.iter().filter(fits).map(|node| node.address.clone()).collect();
         ensure!(!sources.is_empty(), "there is no node but the leader");
-        Ok(sources)
+        let client = self.connect(&sources, streams).await?;
+        let is_same = client.topology().await?.cluster_id == topology.cluster_id;
+        ensure!(is_same, "the published address {} leads to another cluster; omit --read-from", sources.join(" or "));
+        Ok(client)
     }
 
     /// Picks the name of a new consumer group. The name determines which node coordinates the group. Tries names until
@@ -70,7 +74,7 @@ impl Broky {
     async fn group_name(&self) -> Result<String> {
         let topology = self.topology().await?;
         let leader = |partition: &[u8], key: &[u8]| topology.leader(topology.vbucket_of(partition, key));
-        let (source, _) = leader(b"", Subject::new(self.plan.keys).of(0)).context("the first key has no leader")?;
+        let (source, _) = leader(b"", Subject::new(&self.plan).of(0)).context("the first key has no leader")?;
         let names = (0..NAMES_MAX).map(|number| format!("bench-{}-{number}", std::process::id()));
         let mut fitting = names.filter(|name| {
             let coordinator = leader(group_partition(name).as_bytes(), b"");
@@ -107,16 +111,16 @@ impl Target for Broky {
         let producer = Arc::new(client.producer_with(options)?);
         tokio::spawn(report_back_pressure(Arc::downgrade(&producer)));
         let payload = vec![b'.'; self.plan.size];
-        let subject = Subject::new(self.plan.keys);
+        let subject = Subject::new(&self.plan);
         let confirms = self.plan.confirms;
         Ok(Publisher::Pusher(Pusher { producer, payload, subject, confirms, _ticket: None, _client: client }))
     }
 
     async fn subscribers(&self, count: usize) -> Result<Vec<Subscriber>> {
-        let client = self.connect(&self.sources().await?, count).await?;
+        let client = self.connect_to_sources(count).await?;
         let mut subscribers = Vec::with_capacity(count);
         for _ in 0..count {
-            let options = SubscribeOptions::new([Subject::pattern(self.plan.keys)]);
+            let options = SubscribeOptions::new([Subject::pattern(&self.plan)]);
             let subscription = client.subscribe(options).await?;
             subscribers.push(Subscriber { subscription, _client: client.clone() });
         }
@@ -125,12 +129,12 @@ impl Target for Broky {
 
     async fn members(&self, group: Group) -> Result<Members> {
         let name = self.group_name().await?;
-        self.group.get_or_init(|| name.clone());
         let mut clients = Vec::with_capacity(group.members.into());
         for _ in 0..group.members {
             clients.push(self.connect(&self.plan.addresses, 1).await?);
         }
-        Members::join(clients, &name, &Subject::pattern(self.plan.keys), group.credit).await
+        self.group.get_or_init(|| (name.clone(), clients.clone()));
+        Members::join(clients, &name, &Subject::pattern(&self.plan), group.credit).await
     }
 
     async fn requester(&self, replies: Replies) -> Result<Requester> {
@@ -138,7 +142,7 @@ impl Target for Broky {
     }
 
     async fn responder(&self) -> Result<Responder> {
-        Responder::subscribe(self.connect(&self.sources().await?, REQUEST_STREAMS).await?, &self.plan).await
+        Responder::subscribe(self.connect_to_sources(REQUEST_STREAMS).await?, &self.plan).await
     }
 
     async fn describe(&self) -> Result<String> {
@@ -146,15 +150,16 @@ impl Target for Broky {
         Ok(format!("broky {}, {} node(s)", env!("CARGO_PKG_VERSION"), topology.nodes.len()))
     }
 
-    /// The group would collect the messages of later runs, so it gets a pattern that matches none of them.
+    /// The group would collect the messages of later runs.
     async fn clean_up(&self) {
-        let Some(name) = self.group.get() else { return };
-        let updating = async {
+        let Some((name, members)) = self.group.get() else { return };
+        let deleting = async {
+            join_all(members.iter().map(Client::close)).await;
             let client = self.connect(&self.plan.addresses, 1).await.ok()?;
-            client.update_group(name).patterns([name.clone()]).await.ok()
+            client.delete_group(name).await.ok()
         };
-        // A failure does not change the result. Nodes of version 0.2.0 know no updates, and keep no backlogs.
-        let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, updating).await;
+        // A failure does not change the result. The group is temporary, so it then ends by itself.
+        let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, deleting).await;
     }
 }
 

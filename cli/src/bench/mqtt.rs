@@ -13,7 +13,7 @@ use prost::encoding::encode_varint;
 use super::args::Mode;
 use super::plan::Plan;
 use super::run::{Outgoing, Sink};
-use super::subject::{SUBJECT, Subject};
+use super::subject::Subject;
 use super::target::{Publish, Receive, Target};
 use super::units::wide;
 use super::wire::{Wire, in_time, unexpected};
@@ -69,7 +69,7 @@ impl Target for Mqtt {
     async fn publisher(&self) -> Result<Publisher> {
         Ok(Publisher {
             connection: self.connect(&new_client_id(), true).await?,
-            subject: Subject::with_separator(self.plan.keys, '/'),
+            subject: Subject::with_separator(&self.plan, '/'),
             payload: vec![b'.'; self.plan.size],
             qos: self.plan.qos,
             last_id: 0,
@@ -79,11 +79,11 @@ impl Target for Mqtt {
 
     async fn subscribers(&self, count: usize) -> Result<Vec<Connection>> {
         ensure!(count == 1, "subscribers of MQTT cannot share a connection");
-        let Plan { qos, is_persistent, keys, .. } = self.plan;
+        let Plan { qos, is_persistent, keys, ref key, .. } = self.plan;
         let id = new_client_id();
         let mut connection = self.connect(&id, !is_persistent).await?;
         self.persistent_ids.borrow_mut().extend(is_persistent.then_some(id));
-        let filter = if keys == 1 { SUBJECT.to_owned() } else { format!("{SUBJECT}/+") }.into_bytes();
+        let filter = if keys == 1 { key.clone() } else { format!("{key}/+") }.into_bytes();
         put_packet(&mut connection.output, SUBSCRIBE, &[&[0, 1], &length_of(&filter)?, &filter, &[qos]]);
         connection.flush().await?;
         in_time(connection.wire.expect(&[SUBACK, 3, 0, 1, qos])).await.context("subscribing")?;

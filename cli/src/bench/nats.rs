@@ -60,7 +60,7 @@ impl Target for Nats {
     }
 
     async fn subscribers(&self, count: usize) -> Result<Vec<Subscriber>> {
-        let subject = Subject::pattern(self.plan.keys);
+        let subject = Subject::pattern(&self.plan);
         let requests: String = (0..count).map(|sid| format!("SUB {subject} {sid}\r\n")).collect();
         let (stream, _) = connect(&self.address, requests.as_bytes()).await?;
         let parser = Parser::new(frame::subject_len(self.plan.keys));

@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use super::args::{BenchArgs, Consumer, Mode, Pacing, ReadFrom};
 use super::check::STAMP_BYTES;
+use super::subject::SUBJECT;
 use super::units::{narrow, wide};
 
 /// Budget for the undelivered bytes of all subscribers together. It limits the memory of a broker that copies each
@@ -83,6 +84,8 @@ pub(crate) struct Plan {
     /// Whether the subscribers of MQTT have persistent sessions.
     pub(crate) is_persistent: bool,
     pub(crate) size: usize,
+    /// The only key, or the prefix of several keys.
+    pub(crate) key: String,
     pub(crate) keys: usize,
     pub(crate) has_key_per_publisher: bool,
     pub(crate) confirms: bool,
@@ -164,6 +167,7 @@ impl Plan {
             qos: args.qos,
             is_persistent: args.persistent,
             size: args.size,
+            key: if matches!(broker, Broker::Broky | Broker::Mqtt) { args.key.clone() } else { SUBJECT.to_owned() },
             keys: usize::from(args.keys),
             has_key_per_publisher: args.key_per_publisher,
             confirms: args.confirm,

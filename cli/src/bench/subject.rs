@@ -1,6 +1,8 @@
 //! Builds the message keys of a benchmark: a single key, or a prefix with a fixed number of digits.
 
-/// The only key, or the prefix of several keys.
+use super::plan::Plan;
+
+/// [`Plan::key`] for the brokers that cannot be broky.
 pub(crate) const SUBJECT: &str = "b";
 /// Number of digits after the prefix of a key.
 pub(crate) const KEY_DIGITS: usize = 4;
@@ -13,25 +15,22 @@ pub(crate) struct Subject {
 }
 
 impl Subject {
-    pub(crate) fn new(keys: usize) -> Self {
-        Self::with_separator(keys, '.')
+    pub(crate) fn new(plan: &Plan) -> Self {
+        Self::with_separator(plan, '.')
     }
 
     /// `separator` is the ASCII character between the prefix and the digits.
-    pub(crate) fn with_separator(keys: usize, separator: char) -> Self {
+    pub(crate) fn with_separator(Plan { key, keys, .. }: &Plan, separator: char) -> Self {
         match keys {
-            1 => Self { bytes: SUBJECT.into(), key_at: None },
-            _ => Self {
-                bytes: format!("{SUBJECT}{separator}{:0KEY_DIGITS$}", 0).into(),
-                key_at: Some(SUBJECT.len() + 1),
-            },
+            1 => Self { bytes: key.clone().into(), key_at: None },
+            _ => Self { bytes: format!("{key}{separator}{:0KEY_DIGITS$}", 0).into(), key_at: Some(key.len() + 1) },
         }
     }
 
     /// The pattern that matches all keys. When there is only one key, the pattern has no wildcard, because
     /// nats-server matches a literal pattern fastest.
-    pub(crate) fn pattern(keys: usize) -> String {
-        if keys == 1 { SUBJECT.to_owned() } else { format!("{SUBJECT}.*") }
+    pub(crate) fn pattern(Plan { key, keys, .. }: &Plan) -> String {
+        if *keys == 1 { key.clone() } else { format!("{key}.*") }
     }
 
     /// Returns the text of the key with this number.

@@ -55,7 +55,7 @@ impl Target for Valkey {
         Ok(Publisher {
             connection: self.connect().await?,
             stream: self.stream.clone(),
-            subject: Subject::new(self.plan.keys),
+            subject: Subject::new(&self.plan),
             payload: vec![b'.'; self.plan.size],
             unanswered: 0,
         })
@@ -66,7 +66,7 @@ impl Target for Valkey {
         let mut connection = self.connect().await?;
         if self.stream.is_none() {
             let verb = if self.plan.keys == 1 { "SUBSCRIBE" } else { "PSUBSCRIBE" };
-            in_time(connection.ask(&[verb.as_bytes(), Subject::pattern(self.plan.keys).as_bytes()])).await?;
+            in_time(connection.ask(&[verb.as_bytes(), Subject::pattern(&self.plan).as_bytes()])).await?;
         }
         Ok(vec![Subscriber { connection, stream: self.stream.clone(), last_id: b"0".into() }])
     }

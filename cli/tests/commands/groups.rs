@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::folder::folder;
 use crate::lines::{MANUAL, lines, read_one};
 use crate::node::ServedNode;
-use crate::process::{Process, until};
+use crate::process::{Process, command, until};
 
 const BROKY: &str = env!("CARGO_BIN_EXE_broky");
 
@@ -197,7 +197,23 @@ fn benchmark_of_a_group_gets_each_message_once() {
     assert!(report["sent"].as_u64().unwrap() >= 5_000, "{report}");
     assert_eq!((&report["lost"], &report["duplicated"]), (&0.into(), &0.into()));
     let listed = node.groups(&[]).with_code(0).text();
-    assert_eq!(listed.matches("bench-").count(), 2, "the group has its name as its pattern: {listed}");
+    assert!(!listed.contains("bench-"), "{listed}");
+    node.stop();
+}
+
+#[test]
+fn benchmark_gives_no_message_to_a_reader_of_all_keys() {
+    let node = ServedNode::start();
+    let bench = |flags: &str| node.run(&flags.split(' ').collect::<Vec<_>>()).wait().with_code(0);
+    for flags in ["--keys 1", "--keys 3", "--mode request"] {
+        bench(&format!("bench --messages 10 --warmup 0 {flags}"));
+    }
+    let mut over_mqtt =
+        command(&["bench", "--messages", "10", "--warmup", "0", "--keys", "3", "--mqtt", &node.address]);
+    Process::start(&mut over_mqtt).wait().with_code(0);
+    bench("bench --messages 10 --warmup 0 --key chosen");
+    let keys = bench("sub * --from earliest --until-end --format %k,").text();
+    assert!(keys.contains("chosen") && keys.replace("chosen,", "").trim().is_empty(), "{keys}");
     node.stop();
 }
 

@@ -41,6 +41,7 @@ mod status;
 mod subscribers;
 mod then;
 mod tools;
+mod tunnel;
 mod unreachable;
 mod verify;
 mod views;

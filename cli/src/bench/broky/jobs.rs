@@ -51,6 +51,8 @@ struct Scheduled<'a> {
     broky: &'a Broky,
     client: Client,
     name: String,
+    /// The key of the jobs. No other run has it, so the queue of an interrupted run cannot fill up.
+    key: String,
     jobs: Jobs,
     due: SystemTime,
 }
@@ -107,8 +109,10 @@ pub(crate) fn measure_scheduled(plan: Plan, count: u64, as_json: bool) -> Result
     let report = runtime.block_on(async {
         let client = broky.connect(&broky.plan.addresses, 1).await?;
         let name = broky.group_name().await?;
-        client.create_queue(&name).await?;
-        let run = Scheduled { broky: &broky, jobs: client.jobs(&name), client, name, due: SystemTime::now() + delay };
+        let key = format!("{}/{name}", broky.plan.key);
+        client.create_queue(&name).patterns([key.clone()]).await?;
+        let run =
+            Scheduled { broky: &broky, jobs: client.jobs(&name), client, name, key, due: SystemTime::now() + delay };
         let report = run.measure(count, group).await;
         // A failure does not change the result.
         let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, run.client.delete_group(&run.name)).await;
@@ -147,7 +151,7 @@ impl Scheduled<'_> {
     }
 
     fn message(&self) -> Message {
-        Message::new(self.name.clone(), vec![b'.'; self.broky.plan.size]).due(self.due)
+        Message::new(self.key.clone(), vec![b'.'; self.broky.plan.size]).due(self.due)
     }
 
     fn check_time(&self) -> Result<()> {
@@ -205,7 +209,7 @@ impl Scheduled<'_> {
         let mut clients = Vec::new();
         for _ in 0..group.members {
             let client = self.broky.connect(&plan.addresses, 1).await?;
-            members.push(client.group(&self.name, [self.name.clone()]).credit(group.credit.into()).await?);
+            members.push(client.group(&self.name, [self.key.clone()]).credit(group.credit.into()).await?);
             clients.push(client);
         }
         self.check_time()?;

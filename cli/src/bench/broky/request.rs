@@ -21,7 +21,7 @@ pub(crate) struct Requester {
 
 impl Requester {
     pub(super) fn new(client: Client, plan: &Plan, replies: Replies) -> Self {
-        Self { client, subject: Subject::new(plan.keys), size: plan.size, timeout: plan.stall, replies }
+        Self { client, subject: Subject::new(plan), size: plan.size, timeout: plan.stall, replies }
     }
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct Responder {
 
 impl Responder {
     pub(super) async fn subscribe(client: Client, plan: &Plan) -> Result<Self> {
-        let subscription = client.subscribe(SubscribeOptions::new([Subject::pattern(plan.keys)])).await?;
+        let subscription = client.subscribe(SubscribeOptions::new([Subject::pattern(plan)])).await?;
         Ok(Self { client, subscription, replying: JoinSet::new() })
     }
 }

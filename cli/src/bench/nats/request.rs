@@ -62,7 +62,7 @@ pub(crate) struct Responder {
 
 impl Responder {
     pub(super) async fn open(plan: &Plan, buffer: Buffer) -> Result<Self> {
-        let subscription = format!("SUB {} 0\r\n", Subject::pattern(plan.keys));
+        let subscription = format!("SUB {} 0\r\n", Subject::pattern(plan));
         let (stream, _) = connect(plan.address(), subscription.as_bytes()).await?;
         let reader = Reader::new(Parser::new(subject_len(plan.keys)).with_reply(), buffer);
         Ok(Self { stream, reader, output: Vec::new() })
