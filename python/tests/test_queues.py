@@ -103,10 +103,9 @@ def test_schedule_shows_its_next_times(client):
     assert client.enqueue("mail", "").next_due == ()
 
 
-def test_ambiguous_weekday_keeps_its_meaning_and_is_named(client, caplog):
-    result = client.enqueue("mail", "", name="last", cron="0 15 10 ? * 6L")
-    assert {it.isoweekday() for it in result.next_due} == {6}
-    until(lambda: client.job("mail", "last") and "FRIL" in caplog.text)
+def test_ambiguous_weekday_is_refused_with_both_spellings(client):
+    with pytest.raises(broky.EnqueueRejectedError, match=r"FRIL.*SATL"):
+        client.enqueue("mail", "", name="last", cron="0 15 10 ? * 6L")
 
 
 def test_cron_uses_its_zone(client):

@@ -64,9 +64,6 @@ struct Outcomes {
 }
 
 pub(crate) fn run(args: &EnqueueArgs) -> anyhow::Result<()> {
-    if let Some(warning) = args.cron.as_deref().and_then(broky_group::weekday_warning) {
-        say!("broky: {warning}");
-    }
     block_on(async {
         let builder = builder(&args.nodes.server).connect_timeout(args.nodes.timeout);
         let client = args.nodes.reach().retry(async || Ok(builder.clone().connect().await?)).await?;

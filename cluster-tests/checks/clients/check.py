@@ -348,7 +348,7 @@ def lost_answers(proxy: str, client: Client) -> None:
 def services(binary: str) -> str:
     with Cluster(binary, *FOUR_WORKERS, "--message-max", "4095KiB", size=1) as cluster:
         lossy = partial(lost_reply, stand_in(cluster, Proxy))
-        for_each_language(cluster, partial(requests, cluster), lossy, large_payloads, cron_warning, fair_turns)
+        for_each_language(cluster, partial(requests, cluster), lossy, large_payloads, ambiguous_cron, fair_turns)
         examples(cluster)
         for header in (b"PROXY TCP4 127.0.0.1 127.0.0.1 1 2\r\n", b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0"):
             with socket.create_connection(("127.0.0.1", port_of(cluster.clients[0])), 60) as connection:
@@ -383,10 +383,8 @@ def large_payloads(client: Client) -> None:
     client("setValue", "largest/a", largest, partition="p", ifAbsent=True).failure("SEQUENCE_TOO_LOW", "", cause="CONDITION_FAILED")
 
 
-def cron_warning(client: Client) -> None:
-    schedule = partial(client, "warning", "weekly", name="a", cron="0 15 10 ? * 2", create=True, replace=True)
-    wait_for("the cluster's feature level allows the expression", lambda: not schedule().fails())
-    assert "runs as" in schedule().result()
+def ambiguous_cron(client: Client) -> None:
+    client("enqueue", "weekly", "report", name="a", cron="0 15 10 ? * 2", create=True).failure("MALFORMED", "from Quartz")
 
 
 def examples(cluster: Cluster) -> None:

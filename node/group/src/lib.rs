@@ -87,6 +87,6 @@ pub use rounds::{
     Answer, Demands, Gate, Grant, GroupShare, LEASE, Leases, Round, RoundNumber, Sent, ShareRoom, StoredGates, Support,
     Versions,
 };
-pub use schedule::{ZoneRules, Zones, weekday_warning};
+pub use schedule::{ZoneRules, Zones};
 pub use stats::Stats;
 pub use subscriptions::Subscriptions;

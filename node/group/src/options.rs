@@ -195,6 +195,8 @@ pub struct Options {
     pub(crate) fair: Fair,
     pub(crate) patterns: Vec<Bytes>,
     pub(crate) key_partitions: Vec<Bytes>,
+    /// The patterns that updates have removed, and whose jobs the group may still have. They count for permissions.
+    pub(crate) earlier_patterns: Vec<Bytes>,
 }
 
 /// Why the options of a member are rejected. Correct the options, and join again.
@@ -244,6 +246,7 @@ impl Default for Options {
             fair: Fair::Off,
             patterns: Vec::new(),
             key_partitions: Vec::new(),
+            earlier_patterns: Vec::new(),
         }
     }
 }
@@ -327,6 +330,12 @@ impl Options {
     #[must_use]
     pub fn patterns(&self) -> &[Bytes] {
         &self.patterns
+    }
+
+    /// The removed patterns whose jobs the group may still have.
+    #[must_use]
+    pub fn earlier_patterns(&self) -> &[Bytes] {
+        &self.earlier_patterns
     }
 
     /// The key_partitions of the messages that the group reads. An empty list selects all messages.

@@ -114,7 +114,7 @@ func perform(r request, emit emitter) (any, error) {
 		})
 	case "updateQueue":
 		return nil, client.UpdateQueue(ctx, r.Key, broky.QueueOptions{Fair: broky.Fairness(o.Fair)})
-	case "enqueue", "warning":
+	case "enqueue":
 		options := broky.JobOptions{
 			Name: o.Name, Replace: o.Replace, Window: ms(o.WindowMs), Delay: ms(o.DelayMs), Every: ms(o.EveryMs),
 			Cron: o.Cron, Zone: o.Zone, Headers: o.Headers, Create: o.Create, Partition: o.Partition,
@@ -123,9 +123,6 @@ func perform(r request, emit emitter) (any, error) {
 			options.Due = time.UnixMilli(int64(o.DueMs))
 		}
 		enqueued, err := client.Enqueue(ctx, r.Key, message.Payload, options)
-		if r.Call == "warning" {
-			return enqueued.Warning, err
-		}
 		return enqueued.Outcome, err
 	case "request":
 		reply, err := client.Request(ctx, r.Key, message.Payload, broky.RequestOptions{Timeout: ms(o.TimeoutMs)})

@@ -79,8 +79,6 @@ async function perform({ id, call, client: settings, key, payload, payloads, opt
       return client.updateQueue(key, options);
     case "enqueue":
       return (await client.enqueue(key, bytes(payload), options)).outcome;
-    case "warning":
-      return (await client.enqueue(key, "", options)).warning;
     case "request":
       return text(await client.request(key, bytes(payload), options));
     case "respond": {

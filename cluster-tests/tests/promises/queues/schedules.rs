@@ -4,6 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use broky_client::{Cancellation, EnqueueError, EnqueueOutcome, Schedule};
 use broky_cluster_tests::outcomes::next;
+use broky_proto::v1;
+use prost::Message as _;
 
 use super::{Counts, EMPTY, HOUR, QUEUE, counts, join, queue, until_counts};
 
@@ -19,6 +21,8 @@ async fn invalid_schedule_names_its_fault_and_leaves_the_valid_one() {
         (named().every(TICK / 2), "100 ms to 366 days"),
         (named().every(Duration::MAX), "100 ms to 366 days"),
         (named().cron("61 * * * *", ""), "no cron expression"),
+        (named().cron("0 3 */2 * MON", ""), r#""+MON" if both must match, as in a crontab, or "1-31/2""#),
+        (named().cron("0 0 9 ? * 2 *", ""), r#""MON" if it is from Quartz, or "TUE""#),
         (named().cron("nightly", ""), "no cron expression"),
         (named().cron("0 0 30 2 *", ""), "matches no time"),
         (named().cron("0 2 * * *", "Europe/Bonn"), "no time zone"),
@@ -52,6 +56,25 @@ async fn setting_a_schedule_again_changes_only_what_differs() {
     let expected = Schedule::Cron { expression: "30 2 1 7 *".to_owned(), zone: "Europe/Berlin".to_owned() };
     assert_eq!(get().await.schedule, Some(expected));
     assert_eq!(counts(&client.jobs(QUEUE)).await, Counts { scheduled: 1, ..EMPTY });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ambiguous_schedule_can_be_restored_and_set_again() {
+    let (_node, client) = queue().await;
+    let cron = "0 0 9 ? * 2";
+    let restored = v1::Restored { group: QUEUE.into(), origin: 1, ..v1::Restored::default() }.encode_to_vec().into();
+    let job = v1::NewJob {
+        message: Some(v1::Message { restored, ..v1::Message::default() }),
+        name: Some("report".into()),
+        schedule: Some(v1::Schedule { cron: cron.into(), ..v1::Schedule::default() }),
+        ..v1::NewJob::default()
+    };
+    client.enqueue_job(QUEUE, job).await.unwrap();
+    let set = |name: &str, cron: &str| client.enqueue(QUEUE, "new").name(name).cron(cron, "");
+    assert_eq!(set("report", "0 0 9 ? * 2 *").await.unwrap().outcome, EnqueueOutcome::Replaced);
+    for refused in [set("other", cron), set("report", "0 0 9 ? * 3")] {
+        assert!(refused.await.unwrap_err().to_string().contains("ambiguous"));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

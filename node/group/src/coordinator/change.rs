@@ -3,7 +3,7 @@
 //! A change travels like the call of a member, so it reaches the coordinator from any node. The response follows when the
 //! change is committed. An update also waits until each living node has the group's gate.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use broky_proto::error::Refusal;
@@ -17,13 +17,13 @@ use super::Step;
 use super::action::{Action, CallId, Note, Ticket};
 use super::context::Context;
 use super::deliveries::start_positions;
-use super::request::{Change, Kind, check_access, check_author, define, of_options};
+use super::request::{Change, INTEREST_BYTES_MAX, Kind, check_author, check_group_access, define, of_options};
 use super::room::{check_backlog_max, check_share};
 use super::running::Running;
 use super::seats::definition;
 use super::source::Source;
 use super::store::Batch;
-use crate::group::Seek;
+use crate::group::{Group, Seek};
 use crate::options::{Options, Start};
 
 /// A change fails when it takes longer.
@@ -70,7 +70,7 @@ impl Changes {
         since: Timestamp,
         change: Change,
     ) -> Result<(), Refusal> {
-        check_access(cx, change.rights.as_ref(), running.group.options())?;
+        check_group_access(cx, change.rights.as_ref(), &mut running.group)?;
         let awaited = match change.kind {
             Kind::Create => {
                 running.group.options().check_same(&change.stated).map_err(|it| of_options(&cx.site.name, &it))?;
@@ -209,12 +209,15 @@ fn updated(cx: &mut Context<'_>, before: &Options, change: &Change) -> Result<Op
     Ok(options)
 }
 
-fn update(cx: &mut Context<'_>, running: &mut Running, options: Options) -> Result<(), Refusal> {
+fn update(cx: &mut Context<'_>, running: &mut Running, mut options: Options) -> Result<(), Refusal> {
     let before = running.group.options();
     if options == *before {
         return Ok(());
     }
     let has_new_patterns = options.patterns() != before.patterns();
+    if has_new_patterns {
+        keep_earlier_patterns(cx, &running.group, &mut options)?;
+    }
     running.group.set_clock(cx.clock);
     running.group.update(options).map_err(|error| cx.refusal(ErrorCode::GroupMismatch, error.to_string()))?;
     cx.observe(Step::Updated, &running.group);
@@ -224,6 +227,20 @@ fn update(cx: &mut Context<'_>, running: &mut Running, options: Options) -> Resu
     }
     running.jobs.dismiss_takers(cx, &mut running.group);
     running.seats.announce(cx, &mut running.group);
+    Ok(())
+}
+
+/// Adds the patterns that an update removes to the earlier ones, if the group has jobs of them.
+fn keep_earlier_patterns(cx: &Context<'_>, group: &Group, options: &mut Options) -> Result<(), Refusal> {
+    let Options { patterns, earlier_patterns, .. } = group.options();
+    let before: BTreeSet<_> = patterns.iter().chain(earlier_patterns).collect();
+    options.earlier_patterns = before.difference(&options.patterns.iter().collect()).copied().cloned().collect();
+    options.earlier_patterns =
+        group.patterns_with_jobs(options, |pattern, key| cx.host.patterns().matches(pattern, key));
+    if options.earlier_patterns.iter().map(Bytes::len).sum::<usize>() > INTEREST_BYTES_MAX {
+        let reason = "the group has jobs of too many earlier patterns; update it when they are done";
+        return Err(cx.refusal(ErrorCode::LimitExceeded, reason));
+    }
     Ok(())
 }
 

@@ -22,7 +22,7 @@ use super::jobs_request::{Caller, JobsAsked, Scan, Task, Visit};
 use super::member::{check_takers, nack_of};
 use super::orders::{Cancellations, RECALL_WAIT};
 use super::receipt::Receipts;
-use super::request::{check_access, of_options};
+use super::request::{check_group_access, of_options};
 use super::seats::definition;
 use super::source::cursors_of;
 use super::store::Batch;
@@ -78,7 +78,7 @@ impl JobCalls {
         asked: JobsAsked,
     ) -> Result<(), Refusal> {
         if !matches!(asked.task, Task::Order(_)) || asked.stated.has_any() {
-            check_access(cx, asked.rights.as_ref(), group.options())?;
+            check_group_access(cx, asked.rights.as_ref(), group)?;
         }
         group.options().check_same(&asked.stated).map_err(|error| of_options(&cx.site.name, &error))?;
         match asked.task {

@@ -15,7 +15,7 @@ use prost::Message as _;
 use super::Step;
 use super::action::{Action, CallId};
 use super::context::Context;
-use super::request::{Joining, Weighed, check_access, of_join};
+use super::request::{Joining, Weighed, check_group_access, of_join};
 use super::seats::{Seats, definition};
 use super::store::Batch;
 use crate::group::Group;
@@ -61,7 +61,7 @@ pub(super) fn join(
     call: CallId,
     Joining { mut join, rejoin, rights, takes_recalls, is_taker, subscription, .. }: Joining,
 ) -> Result<(), Refusal> {
-    check_access(cx, rights.as_ref(), group.options())?;
+    check_group_access(cx, rights.as_ref(), group)?;
     let id = join.id;
     let seeks = group.timeline().seeks;
     if let Some(seen_seeks) = rejoin {

@@ -68,6 +68,8 @@ struct Cancellation {
 struct Permission {
     /// The user's rights to push, as rights to subscribe. `None` when they cover all patterns of the group.
     limited: Option<Rights>,
+    /// The same for the group's earlier patterns.
+    limited_earlier: Option<Rights>,
 }
 
 impl Order {
@@ -171,7 +173,11 @@ impl Permission {
             return Err(cx.refusal(ErrorCode::Denied, "this user may not push"));
         }
         let is_limited = |rights: &Rights| cx.host.patterns().check_rights(rights, options.patterns(), "").is_err();
-        Ok(Self { limited: as_reader.filter(is_limited) })
+        let earlier = options.earlier_patterns();
+        let lacks_earlier =
+            |rights: &&Rights| !earlier.is_empty() && cx.host.patterns().check_rights(rights, earlier, "").is_err();
+        let limited_earlier = as_reader.as_ref().filter(lacks_earlier).cloned();
+        Ok(Self { limited: as_reader.filter(is_limited), limited_earlier })
     }
 
     fn check_key(&self, cx: &Context<'_>, options: &Options, key: &[u8]) -> Result<(), Refusal> {
@@ -189,8 +195,15 @@ impl Permission {
 
     /// Checks that the user may displace the holder of a name.
     fn check_holder(&self, cx: &Context<'_>, group: &Group, name: &str) -> Result<(), Refusal> {
-        let holder = self.limited.as_ref().and_then(|_| group.named_job(name)?.message);
-        holder.map_or(Ok(()), |message| self.check_key(cx, group.options(), &message.key))
+        let Some(rights) = self.limited.as_ref().or(self.limited_earlier.as_ref()) else { return Ok(()) };
+        let Some(holder) = group.named_job(name).and_then(|job| job.message) else { return Ok(()) };
+        let rules = cx.host.patterns();
+        if group.options().earlier_patterns().iter().any(|pattern| rules.matches(pattern, &holder.key))
+            && rules.check_rights(rights, &[exact_pattern(&holder.key)], "").is_err()
+        {
+            return Err(cx.refusal(ErrorCode::Denied, "this user may not push to the key of the job with this name"));
+        }
+        self.check_key(cx, group.options(), &holder.key)
     }
 }
 
@@ -220,6 +233,9 @@ fn enqueue(
     }
     let reason = new.schedule.as_ref().and_then(|it| schedule::weekday_warning(&it.cron)).unwrap_or_default();
     normalize_schedule(cx, group, &mut new)?;
+    if !reason.is_empty() && !is_stored_schedule(group, &new) {
+        return Err(Refusal::new(ErrorCode::Malformed, reason));
+    }
     let draft = Draft::parse(new, cx.clock, group.jobs().zones())?;
     let shows_times = draft.due.is_some() && !draft.is_restored;
     let cost = draft.cost();
@@ -247,6 +263,13 @@ fn normalize_schedule(cx: &Context<'_>, group: &Group, new: &mut NewJob) -> Resu
         return Err(ScheduleError::NewZone(stated.zone.clone()));
     }
     Ok(())
+}
+
+/// Whether a job is from a backup, or sets the cron expression that its name has already. It then keeps its meaning.
+fn is_stored_schedule(group: &Group, new: &NewJob) -> bool {
+    let is_restored = new.message.as_ref().is_some_and(|message| !message.restored.is_empty());
+    let stored = new.name.as_ref().and_then(|name| group.named_job(name)?.schedule);
+    new.is_done || is_restored || stored.zip(new.schedule.as_ref()).is_some_and(|(old, new)| old.cron == new.cron)
 }
 
 /// Bounds the memos of callers, which a full backlog also stores. New callers wait first.

@@ -19,12 +19,13 @@ use super::jobs_request::JobsAsked;
 use super::room::{check_backlog_max, check_share};
 use super::store::Batch;
 use super::{Host, NO_SUCH_GROUP, Patterns};
+use crate::group::Group;
 use crate::members::{Held, Join, JoinError, MemberId, WEIGHT_MAX};
 use crate::options::{Fair, GroupName, NameError, OptionError, Options, Stated, WhenFull};
 
 /// The limit for the total size of a group's patterns and key_partitions. It is low, because the group stores them
 /// again whenever a member joins or leaves.
-const INTEREST_BYTES_MAX: usize = 64 << 10;
+pub(super) const INTEREST_BYTES_MAX: usize = 64 << 10;
 /// Error texts are cut at this length. They can quote long values from the request, and must fit into an HTTP/2 header.
 const REASON_BYTES_MAX: usize = 2_000;
 /// The time of a seek may be this far in the future, because clocks differ: one second.
@@ -371,6 +372,19 @@ pub(super) fn check_access(cx: &Context<'_>, rights: Option<&Rights>, options: &
     let Some(rights) = rights else { return Ok(()) };
     let checked = cx.host.patterns().check_rights(rights, options.patterns(), options.dead_letter_key());
     checked.map_err(|reason| cx.refusal(ErrorCode::Denied, reason))
+}
+
+/// Like [`check_access`], for a group that exists. The user also needs the group's earlier patterns, until their jobs are gone.
+pub(super) fn check_group_access(cx: &Context<'_>, rights: Option<&Rights>, group: &mut Group) -> Result<(), Refusal> {
+    check_access(cx, rights, group.options())?;
+    let Some(rights) = rights.filter(|_| !group.options().earlier_patterns.is_empty()) else { return Ok(()) };
+    let rules = cx.host.patterns();
+    if rules.check_rights(rights, &group.options().earlier_patterns, "").is_err() {
+        group.forget_patterns(|pattern, key| rules.matches(pattern, key));
+    }
+    rules.check_rights(rights, &group.options().earlier_patterns, "").map_err(|reason| {
+        cx.refusal(ErrorCode::Denied, format!("{reason}; the group may still have jobs of that earlier pattern"))
+    })
 }
 
 /// Checks that a user with these rights may define a group with these options. A group with `reject` can stop the

@@ -13,7 +13,7 @@ use super::change::{Changes, Starts};
 use super::context::{Context, Site};
 use super::current::{Currency, Ends};
 use super::delete::{Asker, Deleting, Deletion, Removal};
-use super::request::{Asked, Kind, Waiting, check_access};
+use super::request::{Asked, Kind, Waiting, check_group_access};
 use super::running::Running;
 use super::start::{Creation, Loading, START_TIMEOUT, Started};
 use super::{Host, Settings, ShardView, member, room};
@@ -281,7 +281,7 @@ fn run(
         let served = allowed.and_then(|()| match asked {
             Asked::Join(joining) => member::join(cx, &mut running.group, &mut running.seats, call, joining),
             Asked::Change(change) if change.kind == Kind::Delete => {
-                check_access(cx, change.rights.as_ref(), running.group.options())?;
+                check_group_access(cx, change.rights.as_ref(), &mut running.group)?;
                 if deleting.is_some() {
                     return Err(cx.refusal(ErrorCode::NotReady, "the group is being deleted already"));
                 }

@@ -3,13 +3,19 @@
 use std::collections::BTreeMap;
 
 use broky_proto::id::{Lineage, Offset, VBucketId};
+use broky_proto::wire::Fields;
+use bytes::Bytes;
 use thiserror::Error;
 
 use super::Group;
 use crate::handlers::{membership, removals, take_over};
+use crate::jobs::State;
 use crate::members::ANONYMOUS_NAME;
 use crate::options::{Fair, Options};
 use crate::subscriptions::Subscriptions;
+
+/// The most comparisons of keys with patterns in one search for the jobs of earlier patterns. It takes some tens of milliseconds.
+const COMPARISONS_MAX: usize = 200_000;
 
 /// Why a group rejects an update. The group has not changed.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -76,6 +82,31 @@ impl Group {
         self.options = options;
         self.progress.handle_update();
         Ok(())
+    }
+
+    /// The earlier patterns of `options` that match a job which their present patterns do not match. If the backlog is too large
+    /// for a search, returns all of them.
+    pub(crate) fn patterns_with_jobs(&self, options: &Options, matches: impl Fn(&[u8], &[u8]) -> bool) -> Vec<Bytes> {
+        let Options { patterns, earlier_patterns, .. } = options;
+        if earlier_patterns.is_empty() || self.jobs.len() * (patterns.len() + earlier_patterns.len()) > COMPARISONS_MAX
+        {
+            return earlier_patterns.clone();
+        }
+        // The group reads a job without a body only with the present patterns.
+        let jobs = self.jobs.iter().filter(|(_, job)| !matches!(job.state, State::Memo));
+        let encoded = jobs.filter_map(|(_, job)| job.encoded());
+        let keys = encoded.filter_map(|message| Some(Fields::scan(message).ok()?.key.of(message)));
+        let unmatched: Vec<_> = keys.filter(|key| !patterns.iter().any(|pattern| matches(pattern, key))).collect();
+        earlier_patterns.iter().filter(|pattern| unmatched.iter().any(|key| matches(pattern, key))).cloned().collect()
+    }
+
+    /// Forgets the earlier patterns whose jobs are gone.
+    pub(crate) fn forget_patterns(&mut self, matches: impl Fn(&[u8], &[u8]) -> bool) {
+        let kept = self.patterns_with_jobs(&self.options, matches);
+        if kept != self.options.earlier_patterns {
+            self.options.earlier_patterns = kept;
+            self.progress.store_roster_again();
+        }
     }
 
     /// Moves the group's position. The backlog keeps the messages before the new positions that `keeps_from` allows.

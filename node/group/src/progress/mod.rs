@@ -181,6 +181,10 @@ impl ProgressStore {
         self.is_roster_dirty = true;
     }
 
+    pub(crate) fn store_roster_again(&mut self) {
+        self.is_roster_dirty = true;
+    }
+
     /// The memory of the positions and of the unconfirmed gaps.
     pub(crate) fn heap_bytes(&self) -> usize {
         self.vbuckets.heap_bytes() + self.gaps.len() * GAP_BYTES

@@ -73,6 +73,9 @@ pub(super) struct RosterRecord {
     has_own_clock: bool,
     #[prost(message, optional, tag = "14")]
     subscriptions: Option<Subscriptions>,
+    /// Broky 0.7 drops them.
+    #[prost(bytes = "bytes", repeated, tag = "15")]
+    earlier_patterns: Vec<Bytes>,
 }
 
 impl Roster {
@@ -83,7 +86,7 @@ impl Roster {
         let mut options: Vec<_> = values.flat_map(|(name, value)| [name.to_owned(), value]).collect();
         let later_options = options.split_off(2 * FIRST_OPTIONS);
         let (members, names) = self.members.iter().map(|(id, name)| (id.0, name.clone())).unzip();
-        let Options { patterns, key_partitions, when_full, .. } = self.options.clone();
+        let Options { patterns, key_partitions, earlier_patterns, when_full, .. } = self.options.clone();
         let Timeline { updates, seeks, started_at, skips_before, idle_since, has_own_clock } = self.timeline;
         let record = RosterRecord {
             version: if when_full == WhenFull::Reject || seeks > 0 { VERSION } else { FIRST_VERSION },
@@ -99,6 +102,7 @@ impl Roster {
             skips_before,
             idle_since,
             has_own_clock,
+            earlier_patterns,
             subscriptions: Some(self.subscriptions.clone()).filter(|it| *it != Subscriptions::default()),
         };
         record.encode_to_vec()
@@ -116,7 +120,10 @@ impl Roster {
         }
         let options = [&record.options, &record.later_options].into_iter().flat_map(|list| list.as_chunks::<2>().0);
         let options = Options::parse(options.map(|[name, value]| (name.as_str(), value.as_str())))?;
-        let options = options.reading(record.patterns, record.key_partitions);
+        let options = Options {
+            earlier_patterns: record.earlier_patterns,
+            ..options.reading(record.patterns, record.key_partitions)
+        };
         let RosterRecord { updates, seeks, started_at, skips_before, idle_since, has_own_clock, .. } = record;
         let timeline = Timeline { updates, seeks, started_at, skips_before, idle_since, has_own_clock };
         let members = record.members.into_iter().map(MemberId).zip(record.names).collect();

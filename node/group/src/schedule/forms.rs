@@ -58,9 +58,8 @@ pub(crate) fn normalize(schedule: &mut v1::Schedule, zones: &Zones) -> Result<()
     Ok(())
 }
 
-/// A warning when Quartz or cron would run the expression on other days than broky does.
-#[must_use]
-pub fn weekday_warning(expression: &str) -> Option<String> {
+/// A text with both clear spellings, when Quartz or cron would run the expression on other days than broky does.
+pub(crate) fn weekday_warning(expression: &str) -> Option<String> {
     let fields: Vec<_> = expression.split_whitespace().skip_while(|field| field.contains('=')).collect();
     match *fields {
         [_, _, _, "?", _, weekday, ..] => quartz_warning(weekday),
@@ -76,9 +75,11 @@ fn crontab_warning(day: &str, weekday: &str) -> Option<String> {
     let needs_both = is_open(day) || is_open(weekday) || weekday.starts_with('+');
     let cron_needs_both = day.starts_with('*') || weekday.starts_with('*');
     (cron_needs_both && !needs_both && !are_both_daily(day, weekday)).then(|| {
+        let days = day.replacen("*/", "1-31/", 1);
+        let weekdays = weekday.replacen("*/", "0-6/", 1);
         format!(
-            "the day {day:?} with the weekday {weekday:?} is ambiguous: it runs when either matches; \
-             write \"+{weekday}\" if both must match, as in a crontab"
+            "the day {day:?} with the weekday {weekday:?} is ambiguous: write the weekday \"+{weekday}\" if both must match, \
+             as in a crontab, or {days:?} with {weekdays:?} if one is enough, as in a stored schedule"
         )
     })
 }
@@ -91,12 +92,12 @@ fn are_both_daily(day: &str, weekday: &str) -> bool {
 }
 
 /// An expression with seconds, and with `?` as its day of the month, may be from Quartz, whose Sunday is 1. Spring has the same
-/// form and counts as broky does, so numbered weekdays are no error.
+/// form, and counts as broky does.
 fn quartz_warning(field: &str) -> Option<String> {
     let quartz = name_weekdays(field, 1)?;
     let unix = name_weekdays(field, 0)?;
     (quartz != unix).then(|| {
-        format!("the weekday {field:?} is ambiguous: it runs as {unix:?}; write {quartz:?} if it is from Quartz")
+        format!("the weekday {field:?} is ambiguous: write {quartz:?} if it is from Quartz, or {unix:?} if Sunday is 0, as in a stored schedule")
     })
 }
 
@@ -208,7 +209,7 @@ mod tests {
     fn ambiguous_weekday_gets_both_meanings() {
         for (field, quartz, unix) in [("6L", "FRIL", "SATL"), ("2-6/2,7#3", "MON-FRI/2,SAT#3", "TUE-SAT/2,SUN#3")] {
             let warning = weekday_warning(&format!("TZ=UTC 0 15 10 ? * {field}")).unwrap();
-            assert!(warning.contains(&format!("runs as {unix:?}; write {quartz:?}")), "{warning}");
+            assert!(warning.contains(&format!("write {quartz:?} if it is from Quartz, or {unix:?}")), "{warning}");
             assert!(stored(&format!("0 15 10 ? * {quartz}"), "").is_ok());
         }
         for clear in ["0 0 * * 6L", "0 0 0 * * 1-5", "0 0 0 ? * 0-4", "0 0 0 ? * FRI#3", "0 0 0 ? * *"] {
@@ -236,6 +237,11 @@ mod tests {
                 let advised = format!("0 0 {day} * +{weekday}");
                 assert_eq!(weekday_warning(&advised), None);
                 assert!(!differs || days_of(&advised) == in_cron, "{advised}");
+                if let Some(warning) = weekday_warning(&line) {
+                    let quoted: Vec<_> = warning.split('"').collect();
+                    let either = format!("0 0 {} * {}", quoted[7], quoted[9]);
+                    assert_eq!((weekday_warning(&either), days_of(&either)), (None, days_of(&line)), "{either}");
+                }
             }
         }
     }

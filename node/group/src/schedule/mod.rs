@@ -17,8 +17,7 @@ use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
 use thiserror::Error;
 
-pub(crate) use self::forms::normalize;
-pub use self::forms::weekday_warning;
+pub(crate) use self::forms::{normalize, weekday_warning};
 pub use self::zones::{ZoneRules, Zones};
 use crate::clock::Clock;
 

@@ -94,6 +94,7 @@ impl Worker {
                 None => CopiesResponse::default(),
                 Some(options) => {
                     self.clients.access.check_patterns(user, options.patterns())?;
+                    self.clients.access.check_patterns(user, options.earlier_patterns())?;
                     let prefix = Remains::key_prefix(name);
                     let vbucket = std::iter::once(vbucket_of(name, config.vbuckets));
                     shard.copied_values(vbucket, from, |key| key.starts_with(prefix.as_bytes()))
