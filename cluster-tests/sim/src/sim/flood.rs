@@ -25,7 +25,7 @@ pub(super) struct Histories(BTreeMap<(usize, u64, u16), Seen>);
 
 struct Seen {
     evicted_messages: u64,
-    /// Whether the shard has had pins. Such a history cannot give way, whatever its size, so others shrink in its place.
+    /// Whether the node has had pins. Such a history cannot give way, whatever its size, so those of all shards shrink in its place.
     has_had_pins: bool,
     cluster_ns: i64,
     /// When the flooded vbucket was last relayed to this shard.
@@ -106,7 +106,8 @@ impl World {
         let key = (at.node, self.nodes[at.node].life, at.shard);
         let mut now = Seen::of(&self.worker(at).shard, self.cluster_clock(at));
         now.relayed_ns = now.relayed_ns.or_else(|| self.histories.0.get(&key)?.relayed_ns);
-        now.has_had_pins |= self.histories.0.get(&key).is_some_and(|before| before.has_had_pins);
+        let has_pins = (0..self.shards()).any(|shard| self.worker(WorkerId { shard, ..at }).shard.held_by_pins() > 0);
+        now.has_had_pins = has_pins || self.histories.0.get(&key).is_some_and(|before| before.has_had_pins);
         let Some(before) = self.histories.0.insert(key, now) else { return Ok(()) };
         let now = &self.histories.0[&key];
         if now.evicted_messages == before.evicted_messages || now.has_had_pins {
@@ -153,7 +154,7 @@ impl Seen {
         let relayed_ns = feed.view(FLOODED).is_relayed().then_some(cluster_ns);
         Self {
             evicted_messages: shard.stats().evicted_messages,
-            has_had_pins: shard.held_by_pins() > 0,
+            has_had_pins: false,
             cluster_ns,
             relayed_ns,
             logs: logs.collect(),
