@@ -8,6 +8,7 @@ use broky_group::WEIGHT_MAX;
 use broky_proto::error::Refusal;
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::VBucketId;
+use broky_proto::time::Timestamp;
 use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::{self, ConsumeRequest, ConsumeResponse, ErrorCode};
 use broky_ring::member::BootId;
@@ -95,6 +96,24 @@ async fn deletion_removes_all_records_of_a_group_without_members() {
         assert_eq!((records, driver.clone().report(false).await.len()), (0, 0));
         assert_eq!(driver.0.shard.read().delivery().subscriptions(), 0);
         assert_eq!(delete(&driver).await, Deletion::Unknown);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn first_join_waits_until_each_living_node_has_the_gate() {
+    with_driver(async |_, driver| {
+        let me = driver.0.shard.read().config().me;
+        driver.0.hub.demands().set_living(&[me]);
+        let answering = async {
+            while !driver.0.hub.demands().lacks_gate(me) {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            assert_eq!(driver.clone().report(true).await[0].members.len(), 0);
+            let (round, _) = driver.0.hub.demands().round(Timestamp::default(), 1);
+            driver.0.hub.demands().note_answered(me, round.number());
+        };
+        tokio::join!(Member::join(&driver, join()), answering).0.unwrap();
     })
     .await;
 }
