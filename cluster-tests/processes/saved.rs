@@ -354,26 +354,21 @@ fn file_of_a_save_that_ended_within_its_core_is_kept() {
     assert_eq!(names.filter(|name| name.ends_with(".cut")).count(), 1);
 }
 
-#[cfg(target_os = "linux")]
 #[test]
-fn node_in_a_terminal_waits_until_it_can_save() {
-    use std::io::{BufRead as _, BufReader};
-
-    use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
-
-    let screen = fs::File::from(openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap());
-    unlockpt(&screen).unwrap();
-    let setup = format!("exec 2>{}", ptsname(&screen, Vec::new()).unwrap().to_str().unwrap());
-    let spec = saving(small_node("a"));
-    let node = ServedNode::of(&spec, crate::process::Process::start(&mut serve_after(&setup, &spec))).ready();
-    let (sender, shown) = std::sync::mpsc::channel();
-    std::thread::spawn(move || BufReader::new(screen).lines().map_while(Result::ok).try_for_each(|it| sender.send(it)));
-    fill(&node);
-    let obstacle = file_of(&spec).with_extension("part");
-    fs::create_dir(&obstacle).unwrap();
-    node.process.signal(Signal::INT);
-    until("the node waits", || shown.try_iter().find(|line| line.contains("the node cannot save, and waits")));
-    fs::remove_dir(obstacle).unwrap();
-    node.process.wait().with_code(0);
-    until_filled(&ServedNode::start_from(&spec));
+fn node_waits_for_its_disk_unless_the_others_run_with_all_data() {
+    let specs = three();
+    let mut cluster = Cluster::start_from(&specs, ServedNode::spawn);
+    cluster.until_replicated();
+    fill(&cluster.nodes[0]);
+    until_filled(&cluster.nodes[0]);
+    let obstacles: Vec<_> = specs.iter().map(|spec| file_of(spec).with_extension("part")).collect();
+    obstacles.iter().for_each(|obstacle| fs::create_dir(obstacle).unwrap());
+    let first = cluster.nodes.remove(0);
+    first.process.signal(Signal::TERM);
+    first.process.wait().with_code(74);
+    cluster.nodes.iter().for_each(|node| node.process.signal(Signal::TERM));
+    cluster.nodes.iter().for_each(|node| drop(node.process.until_said("the node cannot save, and waits")));
+    obstacles.iter().for_each(|obstacle| fs::remove_dir(obstacle).unwrap());
+    cluster.nodes.drain(..).for_each(|node| drop(node.process.wait().with_code(0)));
+    until_filled(&Cluster::start_from(&specs, ServedNode::spawn).nodes[1]);
 }

@@ -26,7 +26,7 @@ use crate::client_memory::ClientMemory;
 use crate::config::{NodeConfig, StartError};
 use crate::gateway::{SILENT_BYTES, StandardServices};
 use crate::ready::Readiness;
-use crate::saved::{Saved, save};
+use crate::saved::{Saved, others_have_all, save};
 use crate::shell::{Shell, Thread, budget};
 use crate::worker::Inbox;
 
@@ -199,8 +199,8 @@ impl Node {
         drop(self);
     }
 
-    /// Stops the node, and then writes its copies into its data directory. The next start loads them. After a failure,
-    /// `wants_retry` decides on another attempt.
+    /// Stops the node, and then writes its copies into its data directory. The next start loads them. When that fails,
+    /// and the node may have the last copy, `wants_retry` decides on another attempt.
     ///
     /// # Errors
     /// Nothing is saved: the disk fails or lacks room for the values and groups, or another node could not read the
@@ -212,16 +212,15 @@ impl Node {
     ) -> std::io::Result<()> {
         let map = self.control.map().borrow().clone();
         let mut shards = self.end_threads();
-        if shards.is_empty() {
-            return Ok(());
-        }
+        let Some(me) = shards.first().map(|shard| shard.config().me.node) else { return Ok(()) };
         self.hub.knows_jobs().check().map_err(|refusal| std::io::Error::other(refusal.reason))?;
-        loop {
-            match save(data_dir, &self.control, &map, &mut shards) {
-                Err(error) if wants_retry(&error) => {}
-                saved => return saved,
+        let mut saved = save(data_dir, &self.control, &map, &mut shards);
+        if saved.is_err() && !others_have_all(&map, me) {
+            while saved.as_ref().is_err_and(&mut wants_retry) {
+                saved = save(data_dir, &self.control, &map, &mut shards);
             }
         }
+        saved
     }
 
     /// Returns no shard when the workers have not started.

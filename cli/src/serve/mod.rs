@@ -3,7 +3,7 @@
 mod directory;
 pub(crate) mod logging;
 
-use std::io::{self, IsTerminal as _};
+use std::io;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -111,16 +111,12 @@ pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
     if let Some(directory) = save_to.filter(|_| is_planned) {
         let mut has_failed = false;
         let wants_retry = |error: &io::Error| {
-            // Only a person can make room before a supervisor kills the process.
-            if !io::stderr().is_terminal() {
-                return false;
-            }
             if !std::mem::replace(&mut has_failed, true) {
                 tracing::error!(
                     target: LOG_TARGET,
                     %error,
                     path = %directory.display(),
-                    "the node cannot save, and waits: make room in this folder, or press Ctrl-C again to give the data up"
+                    "the node cannot save, and waits: make room in this folder, or send the signal again to give the data up"
                 );
             }
             runtime.block_on(async { tokio::time::timeout(SAVE_PAUSE, end.wait()).await.is_err() })

@@ -25,7 +25,7 @@ use std::path::Path;
 pub(crate) use self::kept::{keep_reporting, keep_room};
 pub(crate) use self::outlook::{foresee, offered_files};
 pub(crate) use self::start::Saved;
-pub(crate) use self::stop::save;
+pub(crate) use self::stop::{others_have_all, save};
 pub use self::view::{is_saved_file, serve_saved_file};
 
 /// The file that the next start loads.

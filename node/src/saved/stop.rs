@@ -5,11 +5,13 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
+use std::net::{TcpStream, ToSocketAddrs as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use broky_control::{Control, End};
+use broky_proto::id::NodeId;
 use broky_ring::disk::{SPARE_BYTES, Size, has_peers};
 use broky_ring::map::ClusterMap;
 use broky_ring::saved::{generation_to_save, holds_all_its_copies, lineage_sum};
@@ -23,6 +25,8 @@ use crate::worker::now_unix_ns;
 
 /// The room for the header, and for the partly filled blocks of the disk.
 const SLACK_BYTES: u64 = 64 << 10;
+/// A node that does not accept a connection within this time counts as stopped.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Writes the file. After a failure there is none, and the draft takes no room.
 ///
@@ -79,6 +83,18 @@ pub(crate) fn save(directory: &Path, control: &Control, map: &ClusterMap, shards
         }
     }
     Ok(())
+}
+
+/// Whether the data of a node that has closed its ports outlives its process, without a save.
+///
+/// Of two nodes that stop together, at least one finds the other's port closed. So one copy always waits for its disk.
+pub(crate) fn others_have_all(map: &ClusterMap, me: NodeId) -> bool {
+    let accepts = |address: &str| {
+        let mut resolved = address.to_socket_addrs().into_iter().flatten();
+        resolved.any(|address| TcpStream::connect_timeout(&address, DIAL_TIMEOUT).is_ok())
+    };
+    map.vbuckets().all(|(_, vbucket)| vbucket.isr.iter().any(|member| member.node != me))
+        && map.nodes().all(|(id, node)| id == me || accepts(&node.addresses.peer))
 }
 
 /// Renames the draft. Returns its new path.
