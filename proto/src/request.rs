@@ -6,6 +6,9 @@
 /// The key of an inbox is this text, followed by a random number. Patterns such as `*` match no key that begins with
 /// `!system`, so replies do not reach other subscriptions and groups.
 pub const INBOX_PREFIX: &str = crate::system::INBOXES;
+/// The key of a *sealed* inbox continues with the hash of a second key, which no request names. To subscribe to it, a user must
+/// subscribe to that second key too. So a responder cannot read the replies of other responders.
+pub const SEALED_INBOX_PREFIX: &str = "!system/inbox/sealed/";
 /// The header of a request that names the inbox.
 pub const REPLY_TO: &str = "broky-reply-to";
 /// The header with the id of a request. The reply carries the same id.

@@ -14,6 +14,7 @@ mod forwarding;
 mod groups;
 mod http_api;
 mod http_queues;
+mod inboxes;
 mod interest;
 mod later_cluster;
 mod limits;

@@ -6,7 +6,9 @@ use std::time::Instant;
 use broky_host::permission::{Entry, Permission};
 use broky_net::log_limit::LogLimit;
 use broky_net::tls::sha256;
+use broky_net::tls::short_hash;
 use broky_proto::id::UserId;
+use broky_proto::request::SEALED_INBOX_PREFIX;
 use broky_proto::v1::{ErrorCode, Rights};
 use broky_proto::wire::{Push, Rejected};
 
@@ -156,7 +158,13 @@ impl User {
 
     /// The first of these patterns that the user may not subscribe to.
     pub fn forbidden_pattern<'a, T: AsRef<[u8]>>(&self, patterns: &'a [T]) -> Option<&'a T> {
-        patterns.iter().find(|pattern| !self.subscribe.allows_pattern(pattern.as_ref()))
+        let is_unsealed = |pattern: &[u8]| {
+            let hash = pattern.strip_prefix(SEALED_INBOX_PREFIX.as_bytes()).filter(|_| patterns.len() == 2);
+            hash.is_some_and(|hash| patterns.iter().any(|other| short_hash(other.as_ref()).as_bytes() == hash))
+        };
+        patterns
+            .iter()
+            .find(|pattern| !self.subscribe.allows_pattern(pattern.as_ref()) && !is_unsealed(pattern.as_ref()))
     }
 
     /// Whether the user may push messages with this key.

@@ -5,10 +5,12 @@
 //! requests get the error, and the next request opens another inbox.
 
 use std::future::poll_fn;
+use std::hash::{BuildHasher as _, RandomState};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 
-use broky_proto::request::{CORRELATION_ID, ERROR, INBOX_PREFIX};
+use broky_net::tls::short_hash;
+use broky_proto::request::{CORRELATION_ID, ERROR, INBOX_PREFIX, SEALED_INBOX_PREFIX};
 use bytes::Bytes;
 use futures_core::Stream as _;
 use rustc_hash::FxHashMap;
@@ -33,10 +35,11 @@ pub(super) struct Inbox {
 impl Inbox {
     /// Subscribes to a new inbox key. Returns once a node has confirmed the subscription.
     pub(super) async fn open(client: &Client) -> Result<Self, SubscribeError> {
-        let key = Bytes::from(format!("{INBOX_PREFIX}{:016x}", random()));
+        let secret = Bytes::from(format!("{INBOX_PREFIX}{:016x}{:016x}", random(), random()));
+        let key = Bytes::from(format!("{SEALED_INBOX_PREFIX}{}", short_hash(&secret)));
         // Restrict the subscription to the one vbucket that receives the replies. Replies have no key_partition, so
         // their key is hashed in its place. A filter with the key as the key_partition therefore selects that vbucket.
-        let options = SubscribeOptions::new([key.clone()]).key_partitions([key.clone()]);
+        let options = SubscribeOptions::new([key.clone(), secret]).key_partitions([key.clone()]);
         let mut subscription = client.subscription(options).dialing(Dialing::Requests).await?;
         subscription.follow_new_clusters();
         let waiting = Arc::new(Waiting::default());
@@ -59,8 +62,8 @@ impl Inbox {
             return Err(RequestError::Inbox(error.clone()));
         }
         let (sender, reply) = oneshot::channel();
-        state.last_id += 1;
-        let id = state.last_id;
+        state.count += 1;
+        let id = state.ids.hash_one(state.count);
         state.requests.insert(id, sender);
         Ok(Expected { id, reply, waiting: Arc::clone(&self.waiting) })
     }
@@ -74,7 +77,7 @@ impl Drop for Inbox {
 
 /// The reply that a request waits for. Dropping this value makes the inbox ignore the reply.
 pub(super) struct Expected {
-    /// The number of the request. It is unique in the inbox.
+    /// The id of the request.
     pub(super) id: u64,
     reply: oneshot::Receiver<Result<Received, RequestError>>,
     waiting: Arc<Waiting>,
@@ -102,7 +105,10 @@ struct Waiting(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    last_id: u64,
+    /// The number of requests so far.
+    count: u64,
+    /// Turns that number into an id. The responder of one request must not guess the ids of others, or it could answer them.
+    ids: RandomState,
     requests: FxHashMap<u64, oneshot::Sender<Result<Received, RequestError>>>,
     /// Why the subscription has ended. `None` while it continues.
     failure: Option<SubscribeError>,

@@ -20,6 +20,7 @@ use self::jobs::can_match_jobs;
 /// Other users cannot guess the key to read the replies, because the rest of the key is random. Only the sender and the
 /// readers of the request know it.
 const INBOX: &[u8] = broky_proto::request::INBOX_PREFIX.as_bytes();
+const SEALED_INBOX: &[u8] = broky_proto::request::SEALED_INBOX_PREFIX.as_bytes();
 
 /// In [`Permission::to_texts`], these texts precede the filters of rules. No entry of a list in the access file begins like this.
 const ALLOWED: &str = "*+";
@@ -175,9 +176,9 @@ impl Permission {
         }
         let (literal, has_wildcard) = literal_prefix(pattern);
         if !has_wildcard {
-            return literal.starts_with(INBOX) || self.allows(&literal);
+            return literal.starts_with(INBOX) && !literal.starts_with(SEALED_INBOX) || self.allows(&literal);
         }
-        // Any user may subscribe to one exact reply key. But a wildcard such as `!system/inbox/*` needs a permission,
+        // Any user may subscribe to one exact reply key without a seal. But a wildcard such as `!system/inbox/*` needs a permission,
         // because it also matches the replies to other users.
         let has_prefix = self.0.iter().any(|entry| matches!(entry, Entry::Prefix(prefix) if covers(prefix, &literal)));
         if !self.has_topic_rules() {

@@ -5,9 +5,11 @@
 use std::future::poll_fn;
 use std::time::{Duration, Instant};
 
-use broky_net::tls::new_token;
+use broky_net::tls::{new_token, short_hash};
 use broky_proto::error::Refusal;
-use broky_proto::request::{CORRELATION_ID, ERROR, INBOX_PREFIX, REPLY_TO, RESPONDERS_AFTER, TRACE_HEADERS};
+use broky_proto::request::{
+    CORRELATION_ID, ERROR, INBOX_PREFIX, REPLY_TO, RESPONDERS_AFTER, SEALED_INBOX_PREFIX, TRACE_HEADERS,
+};
 use broky_proto::v1::{self, ErrorCode, OutcomeKind};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
@@ -64,8 +66,9 @@ async fn exchange(
     body: RequestBody,
 ) -> Result<v1::Message, Failure> {
     let random = new_token().map_err(|error| Failure::new(ErrorCode::Unspecified, error.to_string()))?;
-    let key = Bytes::from(format!("{INBOX_PREFIX}{random}"));
-    let (patterns, key_partitions) = (vec![key.clone()], vec![key.clone()]);
+    let secret = Bytes::from(format!("{INBOX_PREFIX}{random}"));
+    let key = Bytes::from(format!("{SEALED_INBOX_PREFIX}{}", short_hash(&secret)));
+    let (patterns, key_partitions) = (vec![key.clone(), secret], vec![key.clone()]);
     let open = v1::Open { patterns, key_partitions, name: "HTTP request".to_owned(), ..v1::Open::default() };
     let (mut inbox, _) = Deliveries::open(session, open).await?;
     message.headers.extend([(REPLY_TO.to_owned(), key), (CORRELATION_ID.to_owned(), Bytes::from("1"))]);

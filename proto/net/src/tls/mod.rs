@@ -63,11 +63,16 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 /// The SHA-256 hash of these bytes.
-#[cfg(feature = "node")]
 #[must_use]
 pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
     digest.as_ref().try_into().unwrap_or_default()
+}
+
+/// The first 128 bits of the SHA-256 hash of these bytes, as 32 hexadecimal digits.
+#[must_use]
+pub fn short_hash(bytes: &[u8]) -> String {
+    sha256(bytes).iter().take(16).map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// A new random access token with 256 bits, as 64 hexadecimal digits.
