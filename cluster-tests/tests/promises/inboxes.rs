@@ -22,7 +22,7 @@ const ACCESS: &str = r#"
 "#;
 
 async fn next(requests: &mut Subscription) -> Received {
-    match in_time(requests.next()).await.unwrap().unwrap() {
+    match in_time("a request", requests.next()).await.unwrap().unwrap() {
         Event::Message(request) => request,
         Event::Gap(gap) => panic!("{gap:?}"),
     }
