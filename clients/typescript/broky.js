@@ -71,6 +71,7 @@ const ECHOED_HEADERS = ["broky-correlation-id", "traceparent", "tracestate"]; //
  * @property {boolean} [retain]
  * @property {boolean} [evictable]
  * @property {number} [ttl_ms]
+ * @property {number} [expires_ms] When the time to live ends, in Unix milliseconds.
  * @property {number} [priority]
  */
 

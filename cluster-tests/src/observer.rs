@@ -320,7 +320,9 @@ pub async fn admin(address: SocketAddr, method: &str, path: &str) -> Result<Stri
     let asked = format!("{method} {path} at {address}");
     let exchange = async {
         let mut stream = TcpStream::connect(address).await.map_err(HarnessError::io(&*asked))?;
-        let request = format!("{method} {path} HTTP/1.0\r\nhost: {address}\r\ncontent-length: 0\r\n\r\n");
+        let token = crate::program::admin::ADMIN_TOKEN;
+        let headers = format!("host: {address}\r\nauthorization: Bearer {token}\r\ncontent-length: 0\r\n");
+        let request = format!("{method} {path} HTTP/1.0\r\n{headers}\r\n");
         stream.write_all(request.as_bytes()).await.map_err(HarnessError::io(&*asked))?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await.map_err(HarnessError::io(&*asked))?;

@@ -137,6 +137,12 @@ impl NodeConfig {
     /// The least `connection_bytes`: 4 MiB.
     pub const CONNECTION_BYTES_MIN: usize = 4 << 20;
 
+    /// Whether clients need an identity. The admin port then needs one too, also on loopback.
+    #[must_use]
+    pub fn has_identities(&self) -> bool {
+        self.tls.is_some() || self.access.can_change()
+    }
+
     /// The default configuration of a node with this name.
     #[must_use]
     pub fn new(name: impl Into<String>) -> Self {

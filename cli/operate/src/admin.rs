@@ -61,7 +61,7 @@ pub(crate) fn post_json(address: &str, path: &str, body: &str) -> anyhow::Result
 
 /// Sends one request, and blocks until the answer is read. Do not call it on a thread that runs asynchronous tasks.
 ///
-/// A node with an access file refuses a local caller without an identity, and names the file with its token. This function then
+/// A secured node refuses a local caller without an identity, and names the file with its token. This function then
 /// retries with that token.
 fn ask(address: &str, method: &Method, path: &str, body: &str, timeout: Duration) -> anyhow::Result<Answer> {
     let answer = ask_with(None, address, method, path, body, timeout)?;

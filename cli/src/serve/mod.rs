@@ -60,13 +60,12 @@ pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
     let save_to = config.data_dir.clone().filter(|_| config.saves_on_stop);
     if let Some(file) = &args.access {
         config.access = Arc::new(Access::new(file.clone()).context("--access").or_exit(CONFIG)?);
-        match admin_token() {
-            Some(token) if token.len() < ADMIN_TOKEN_BYTES_MIN => {
-                return Err(fail(CONFIG, format!("{ADMIN_TOKEN} is too short: use the first line of `broky token`")));
-            }
-            Some(token) => config.access.add_admin_token(&token),
-            None => {}
+    }
+    if let Some(token) = admin_token().filter(|_| config.has_identities()) {
+        if token.len() < ADMIN_TOKEN_BYTES_MIN {
+            return Err(fail(CONFIG, format!("{ADMIN_TOKEN} is too short: use the first line of `broky token`")));
         }
+        config.access.add_admin_token(&token);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let is_exposed = |(_, address): &(_, SocketAddr)| config.tls.is_none() && !address.ip().is_loopback();

@@ -194,10 +194,22 @@ fn commands_name_the_connection_limit_while_they_retry() {
 #[test]
 fn status_shows_when_the_certificate_expires() {
     let folder = Folder::new();
-    let node = folder.serve(&[]);
+    let node = folder.serve(&["--data-dir", &folder.file("data")]);
     let expires = chrono::DateTime::from_timestamp(node.status()["certificate_expires"].as_i64().unwrap(), 0).unwrap();
     let text = run(&["status", "--admin", &node.admin]).with_code(0).text();
     assert!(text.contains(&format!("certificate    expires {expires}")), "{text}");
+    node.stop();
+}
+
+#[test]
+fn loopback_admin_port_of_a_node_with_tls_needs_an_identity() {
+    let folder = Folder::new();
+    let node = folder.serve(&[]);
+    let create = ["create", "mail", "--queue"];
+    assert_says(&node.groups(&create), "status 401");
+    let [ca, certificate, key] = ["ca.pem", "app.pem", "app.key"].map(|name| folder.file(name));
+    node.groups(&[&create[..], &["--tls-ca", &ca, "--tls-cert", &certificate, "--tls-key", &key]].concat())
+        .with_code(0);
     node.stop();
 }
 

@@ -148,8 +148,9 @@ impl Access {
     /// A node without an access file ignores tokens, because only that file defines them. Every node ignores
     /// `authorization` headers with a scheme other than `Bearer`, because they may be meant for a proxy.
     pub fn credential(&self, is_encrypted: bool, certificate: Option<&str>, headers: &HeaderMap) -> Credential {
-        if let Some(token) = token_of(headers).filter(|_| self.file.is_some()) {
-            return Credential::Token(TokenHash::of(token));
+        let hash = token_of(headers).map(TokenHash::of);
+        if let Some(hash) = hash.filter(|hash| self.file.is_some() || self.is_admin_token(hash)) {
+            return Credential::Token(hash);
         }
         match certificate {
             Some(name) => Credential::Certificate(name.to_owned()),
@@ -169,11 +170,14 @@ impl Access {
     }
 
     fn find(&self, credential: &Credential) -> Result<Arc<User>, String> {
-        let own = self.admin_tokens.read().unwrap_or_else(PoisonError::into_inner);
         match credential {
-            Credential::Token(hash) if own.contains(hash) => Ok(Arc::new(User::all_powerful("the admin token"))),
+            Credential::Token(hash) if self.is_admin_token(hash) => Ok(Arc::new(User::all_powerful("the admin token"))),
             _ => self.rules().identify(credential),
         }
+    }
+
+    fn is_admin_token(&self, hash: &TokenHash) -> bool {
+        self.admin_tokens.read().unwrap_or_else(PoisonError::into_inner).contains(hash)
     }
 
     /// The name for the log. Unlike [`Access::identify`], this counts no failed login.

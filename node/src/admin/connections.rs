@@ -43,7 +43,7 @@ pub(super) async fn close(admin: Arc<Admin>, call: Call) -> Answer {
 /// With TLS or an access file, the server admits only admins. Otherwise, the caller must be able to reach the client port.
 fn may_see_keys(admin: &Admin) -> bool {
     let is_wider = super::messages::is_wider(admin.config.admin_listen.ip(), admin.config.listen.ip());
-    admin.tls().is_some() || admin.config.access.can_change() || !is_wider
+    admin.config.has_identities() || !is_wider
 }
 
 fn parse(query: &str) -> Result<Selection, String> {

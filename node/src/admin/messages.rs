@@ -1,6 +1,6 @@
 //! `GET /messages`: shows the content of messages. The list of jobs has the same guards.
 //!
-//! The other routes admit a node's certificate, and any caller on loopback while there is no access file. This route always
+//! The other routes admit a node's certificate, and any caller while there is neither TLS nor an access file. This route always
 //! identifies its caller as the client port does, and needs the permission to subscribe to the pattern. So it shows nothing
 //! that the caller could not subscribe to.
 //!

@@ -65,8 +65,8 @@ pub(crate) async fn serve(listener: Option<TcpListener>, admin: Arc<Admin>) {
     let port = admin.admin_port.clone();
     let tls = match admin.config.tls.clone() {
         Some(tls) if admin.tls().is_some() => Tls::Required(tls),
-        Some(tls) if admin.config.access.can_change() => Tls::Offered(tls),
-        Some(_) | None => Tls::Off,
+        Some(tls) => Tls::Offered(tls),
+        None => Tls::Off,
     };
     admin.answer_peers();
     let _keeping =
@@ -107,12 +107,11 @@ impl Admin {
         ClusterStatus { waiting_for: self.readiness.obstacle_besides_workers(recovery), ..self.control.status() }
     }
 
-    /// Checks that the client is an admin user, if the node has an access file or the port requires TLS. `headers` can contain
-    /// a token.
+    /// Checks that the client is an admin user, if the node has an access file or TLS. `headers` can contain a token.
     fn authorize(&self, caller: &Caller, headers: &HeaderMap) -> Result<(), Answer> {
         let access = &self.config.access;
         // The certificate of a node needs no entry in the access file, because it already opens the port for nodes.
-        if caller.is_node || !access.can_change() && self.tls().is_none() {
+        if caller.is_node || !self.config.has_identities() {
             return Ok(());
         }
         let credential = access.credential(true, caller.certificate.as_deref(), headers);

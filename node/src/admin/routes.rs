@@ -46,7 +46,7 @@ impl Routes<'_> {
     }
 }
 
-/// Begins the log line of a change. Without an access file, its caller may have no identity.
+/// Begins the log line of a change. At an open node, its caller has no identity.
 fn audit(admin: &Admin, Call { head, query, certificate, client, .. }: &Call) -> Audit {
     let access = &admin.config.access;
     let user = access.name_of(&access.credential(true, certificate.as_deref(), &head.headers));

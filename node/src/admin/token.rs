@@ -1,4 +1,4 @@
-//! The token with which commands on the node's machine use the admin port of a node with an access file.
+//! The token with which commands on the node's machine use the admin port of a node with an access file or TLS.
 //!
 //! At each start, the node writes a new token into its data directory, and only the node's user can read it. The node names
 //! that file when it refuses a local caller without an identity. So a command needs no setting to find it.
@@ -49,10 +49,10 @@ impl LocalToken {
     }
 }
 
-/// Makes the token of the admin port at `listener`, and returns the refusal that names its file. `None` without an access
-/// file or a data directory. A failure does not keep the node from serving.
+/// Makes the token of the admin port at `listener`, and returns the refusal that names its file. `None` for an open node, or
+/// one without a data directory. A failure does not keep the node from serving.
 pub(crate) fn issue(config: &NodeConfig, listener: SocketAddr) -> Option<String> {
-    let directory = config.data_dir.as_deref().filter(|_| config.access.can_change())?;
+    let directory = config.data_dir.as_deref().filter(|_| config.has_identities())?;
     let (token, file) = write(directory, listener)
         .inspect_err(|error| tracing::warn!(%error, "cannot write {FILE}, so local commands need an admin's token"))
         .ok()?;

@@ -27,6 +27,7 @@ pub(super) fn spawn(binary: &Path, arguments: &[String], log: File) -> io::Resul
     // `/proc/self/exe` always refers to the running executable, even if a new build has replaced its file.
     let mut command = Command::new("/proc/self/exe");
     command.arg(LEASH).arg(std::process::id().to_string()).arg(binary).args(arguments);
+    command.env("BROKY_ADMIN_TOKEN", crate::program::admin::ADMIN_TOKEN);
     Child::spawn(command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log))
 }
 
