@@ -48,6 +48,7 @@ export function bytesOf({ payload, payload_base64 }: Pick<Message, "payload" | "
  * @property {boolean} [retain]
  * @property {boolean} [evictable]
  * @property {number} [ttl_ms]
+ * @property {number} [expires_ms] When the time to live ends, in Unix milliseconds.
  * @property {number} [priority]
  */
 /**
@@ -370,6 +371,10 @@ export type Message = {
     retain?: boolean | undefined;
     evictable?: boolean | undefined;
     ttl_ms?: number | undefined;
+    /**
+     * When the time to live ends, in Unix milliseconds.
+     */
+    expires_ms?: number | undefined;
     priority?: number | undefined;
 };
 /**
