@@ -278,7 +278,7 @@ async fn both_uses_do_not_make_a_node() {
         (false, &[][..], false),
         (false, &["shop.example", "127.0.0.1"], false),
         (false, &["shop", "localhost", "127.0.0.1", "::1"], false),
-        (false, like_a_node, true),
+        (false, like_a_node, false),
         (true, like_a_node, false),
         (true, &["shop.example"], false),
         (true, &["n5"], true),

@@ -15,6 +15,13 @@ const SERVER_AND_CLIENT: [&str; 2] = ["1.3.6.1.5.5.7.3.1", "1.3.6.1.5.5.7.3.2"];
 pub(super) const CA_NAME: &str = "broky CA";
 /// `broky cert` lists these hosts for each node, after the given addresses and before the node's name.
 pub(super) const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+/// The extensions that it gives to a node, in their order: the CA's key, the hosts, the key's use and the extended uses.
+const NODE_EXTENSIONS: [&str; 4] = ["2.5.29.35", "2.5.29.17", "2.5.29.15", "2.5.29.37"];
+
+/// Whether `broky cert` accepts this character in a name.
+pub(super) fn is_usual_in_name(character: char) -> bool {
+    character.is_alphanumeric() || "-_.@".contains(character)
+}
 
 /// The name of a certificate's holder: a node, client or user. `None` when the certificate cannot be parsed.
 ///
@@ -50,7 +57,7 @@ pub(crate) fn lists_both_uses(certificate: &CertificateDer<'_>) -> bool {
     listed.is_some_and(|(_, uses)| SERVER_AND_CLIENT.iter().all(|id| uses.0.iter().any(|it| it.to_string() == *id)))
 }
 
-/// Whether a certificate has the issuer and the hosts that `broky cert` gives to nodes, in every release.
+/// Whether a certificate has the issuer, the extensions and the hosts that `broky cert` gives to nodes, in every release.
 pub(crate) fn has_form_of_node(certificate: &CertificateDer<'_>) -> bool {
     let Ok(parsed) = Certificate::from_der(certificate) else { return false };
     let name = holder(certificate).unwrap_or_default().to_ascii_lowercase();
@@ -58,8 +65,12 @@ pub(crate) fn has_form_of_node(certificate: &CertificateDer<'_>) -> bool {
     let local = LOCAL_HOSTS.map(str::to_owned);
     // `broky cert` omits a name that is no valid host.
     let is_host = name.chars().all(|it| it.is_ascii_alphanumeric() || "-.".contains(it));
+    let is_usual = name.chars().all(is_usual_in_name);
     let addresses = if is_host { hosts.strip_suffix(&[name]) } else { Some(&hosts[..]) };
-    parsed.tbs_certificate.issuer.to_string() == format!("CN={CA_NAME}")
+    let extensions = parsed.tbs_certificate.extensions.iter().flatten().map(|it| it.extn_id.to_string());
+    is_usual
+        && extensions.eq(NODE_EXTENSIONS)
+        && parsed.tbs_certificate.issuer.to_string() == format!("CN={CA_NAME}")
         && addresses.is_some_and(|addresses| addresses.ends_with(&local))
 }
 

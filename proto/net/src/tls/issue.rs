@@ -17,7 +17,7 @@ use rcgen::{
 use time::{Duration, OffsetDateTime};
 
 use super::error::TlsError;
-use super::fields::{CA_NAME, LOCAL_HOSTS};
+use super::fields::{CA_NAME, LOCAL_HOSTS, is_usual_in_name};
 use super::files::{read_pem, read_roots};
 use super::verify::is_trusted;
 
@@ -64,8 +64,8 @@ impl Subject {
     /// Checks that the name is valid in a certificate, and as the file names `NAME.pem` and `NAME.key`.
     fn check(&self) -> Result<(), TlsError> {
         let name = self.name();
-        let is_usual = |c: char| c.is_alphanumeric() || "-_.@".contains(c);
-        if name.is_empty() || name.len() > NAME_BYTES_MAX || name.starts_with('.') || !name.chars().all(is_usual) {
+        let is_usual = name.chars().all(is_usual_in_name);
+        if name.is_empty() || name.len() > NAME_BYTES_MAX || name.starts_with('.') || !is_usual {
             let reason = format!("{name:?} is no name for a certificate: use letters, digits, -, _, . and @");
             return Err(TlsError::Subject(reason));
         }
