@@ -19,10 +19,11 @@ impl Replacement {
     /// Begins a file that replaces `name`, or the target of that link. It gets the permissions in `mode` that an earlier file has too.
     ///
     /// # Errors
-    /// When `name` is no regular file, or its folder cannot be written.
+    /// When `name` is no regular file or has the output of this process, or when its folder cannot be written.
     pub fn begin(name: &Path, mode: u32) -> io::Result<(Self, File)> {
         // The kernel follows the links first, and rejects loops and the links that it protects users from.
         let mode = match fs::metadata(name) {
+            Ok(earlier) if is_output(&earlier) => return Err(io::Error::other("it is this command's own output")),
             Ok(earlier) if earlier.is_file() => mode & earlier.mode(),
             Ok(_) => return Err(io::Error::other("it is no regular file")),
             Err(error) if error.kind() == io::ErrorKind::NotFound => mode,
@@ -66,6 +67,12 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{suffix}"));
     name.into()
+}
+
+/// Whether stdout or stderr leads to this file, as it does for `/dev/stderr`. Its earlier lines must stay.
+fn is_output(file: &fs::Metadata) -> bool {
+    let mut outputs = ["/dev/stdout", "/dev/stderr"].into_iter().flat_map(fs::metadata);
+    outputs.any(|output| (output.dev(), output.ino()) == (file.dev(), file.ino()))
 }
 
 /// Unlike `fs::canonicalize`, this also finds a target that does not exist yet.

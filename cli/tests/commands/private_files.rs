@@ -8,7 +8,7 @@ use broky_net::tls::NodeTls;
 use crate::admin::get;
 use crate::folder::{folder, names};
 use crate::node::ServedNode;
-use crate::process::{Process, command, run, until};
+use crate::process::{Process, command, command_after, run, until};
 use crate::tls::{Folder, new_token};
 
 #[test]
@@ -81,4 +81,16 @@ fn saved_file_is_served_only_to_the_holder_of_a_certificate() {
     Process::start(target.command(&["restore", saved.to_str().unwrap()]).env("TMPDIR", &temporary)).wait().with_code(0);
     assert_eq!(target.values("price", "%p"), ["17"]);
     assert!(names(&temporary).is_empty());
+}
+
+#[test]
+fn file_behind_stderr_is_not_replaced() {
+    let node = ServedNode::start();
+    let log = folder("own-output").join("log");
+    fs::write(&log, "earlier\n").unwrap();
+    let setup = format!("exec 2>>{}", log.display());
+    let mut push = command_after(&setup, &["push", "k", "--failed", "/dev/stderr", "--server", &node.address]);
+    assert_ne!(Process::start(&mut push).finish(b"1\n").code, Some(0));
+    let text = fs::read_to_string(log).unwrap();
+    assert!(text.starts_with("earlier\n") && text.contains("own output"), "{text}");
 }
