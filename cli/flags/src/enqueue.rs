@@ -11,7 +11,7 @@ use broky_shell::units::parse_time;
 use bytes::Bytes;
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 
-use crate::push::{parse_due, parse_header};
+use crate::push::{parse_due, parse_header, parse_key};
 
 #[derive(Debug, clap::Args)]
 pub struct EnqueueArgs {
@@ -55,7 +55,7 @@ pub struct EnqueueArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_short_ms)]
     ttl: Option<u32>,
     /// The key of every job. Default: the name of the group.
-    #[arg(long)]
+    #[arg(long, value_parser = OsStringValueParser::new().try_map(parse_key))]
     key: Option<OsString>,
     /// The key_partition of every job, for a group with --fair or --affinity. Default: the key.
     #[arg(long, value_name = "KP")]

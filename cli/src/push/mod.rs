@@ -41,8 +41,8 @@ use self::unread::Unread;
 /// When an interrupted push waits longer than this for the outcomes of its messages, the command tells the user.
 const NOTICE_AFTER: Duration = Duration::from_millis(500);
 /// The cure for a file that `--retain` would cut into several values of one key.
-const SEVERAL_LINES: &str = "stdin has several lines, and each would replace the value; add --chunk whole to store them as \
-    one value, or --chunk lines to store one after the other";
+const SEVERAL_LINES: &str = "stdin is more than one line that fits into a message, and each line would replace the value; add \
+    --chunk whole to store all as one value, or --chunk lines to store one line after the other";
 
 /// Pushes stdin until the input ends, no node can be reached, or the user interrupts the command.
 pub(crate) fn run(args: &PushArgs) -> anyhow::Result<()> {
@@ -258,7 +258,7 @@ impl<'a> Pusher<'a> {
             producer,
             outcomes,
             chunk: args.chunk(),
-            needs_one_line: is_value && args.chunk.is_none(),
+            needs_one_line: is_value && args.chunk.is_none() && !std::io::IsTerminal::is_terminal(&std::io::stdin()),
             skips_blanks: is_value && args.chunk() == Chunk::Lines,
             first_blank: None,
             key: bytes(&args.key).unwrap_or_default(),
@@ -289,7 +289,7 @@ impl<'a> Pusher<'a> {
     }
 
     async fn push_all(&mut self, input: &mut Input, progress: &ProgressBar) -> anyhow::Result<()> {
-        if self.needs_one_line && input.begins_with_several_lines(self.message_bytes_max).await {
+        if self.needs_one_line && input.may_have_several_lines(self.message_bytes_max).await {
             return Err(fail(USAGE, SEVERAL_LINES));
         }
         while let Some(content) = input.next().await {

@@ -8,7 +8,6 @@ use std::collections::VecDeque;
 use std::io::{self, PipeWriter};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use broky_shell::stdin::{Stdin, read_on_thread};
 use broky_shell::text::Text;
@@ -21,8 +20,6 @@ use super::args::Chunk;
 const READ_BYTES: usize = 256 << 10;
 /// Number of chunks that the thread reads ahead.
 const READ_AHEAD: usize = 4;
-/// A pipe that is silent for this long after its first line is a stream, and no file.
-const STREAM_PAUSE: Duration = Duration::from_millis(50);
 
 /// Content from stdin: a chunk with lines, or one message.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -89,20 +86,22 @@ impl Input {
         }
     }
 
-    /// Whether two lines that are not blank begin within about `bytes_max`, without a pause between them.
+    /// Reads ahead until a second line that is not blank begins, or until the input ends. Returns whether it has such a line.
+    /// A first line above `bytes_max` counts as several, because the rest cannot be kept.
+    ///
     /// [`Input::next`] still returns all the content, also when this call is cancelled.
-    pub(super) async fn begins_with_several_lines(&mut self, bytes_max: usize) -> bool {
+    pub(super) async fn may_have_several_lines(&mut self, bytes_max: usize) -> bool {
         let mut text = Vec::new();
-        while text.len() <= bytes_max && !text.trim_ascii().contains(&b'\n') {
-            let may_be_stream = self.bytes.is_none() && !text.trim_ascii().is_empty();
-            let patience = if may_be_stream { STREAM_PAUSE } else { Duration::MAX };
-            let Ok(Some(chunk)) = tokio::time::timeout(patience, self.chunks.recv()).await else { break };
+        while let Some(chunk) = self.chunks.recv().await {
             if let Ok(Content::Bytes(bytes)) = &chunk {
                 text.extend_from_slice(bytes);
             }
             self.ahead.push_back(chunk);
+            if text.trim_ascii().contains(&b'\n') || text.len() > bytes_max + READ_BYTES {
+                return true;
+            }
         }
-        text.trim_ascii().contains(&b'\n')
+        false
     }
 
     /// Whether stdin is a file that was read to its end. The answer is final after [`Input::next`] has returned `None`.

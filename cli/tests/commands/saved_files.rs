@@ -86,6 +86,11 @@ fn file_of_several_lines_changes_no_value_until_its_chunk_is_named() {
         Process::start_reading(&mut node.command(&["push", "k", "--retain"]), fs::File::open(file).unwrap().into());
     from_file.wait().with_code(2).saying("--chunk whole");
     push(&node, &["k", "--retain"], text.as_bytes()).with_code(2).saying("--chunk whole");
+    // This write returns only when the command has read most of it, so the second line arrives in a later read.
+    let mut slow = node.run(&["push", "k", "--retain"]);
+    slow.write(&[&[b'{'; 500_000][..], b"\n"].concat());
+    slow.finish(b"}\n").with_code(2).saying("--chunk whole");
+    push(&node, &["k", "--retain"], &[&vec![b'{'; 3 << 20][..], b"\n}\n"].concat()).with_code(2);
     assert_eq!(stored(&node), "");
     push(&node, &["k", "--retain", "--chunk", "lines"], b"1\n\n2\n").with_code(0);
     push(&node, &["k", "--retain", "--chunk", "whole"], b"3\n4").with_code(0);
@@ -105,7 +110,7 @@ fn blank_line_removes_a_value_only_as_the_whole_input() {
 fn stream_replaces_its_value_line_by_line() {
     let node = ServedNode::start();
     let mut reader = node.subscribe(&[]);
-    let mut stream = node.run(&["push", "k", "--retain"]);
+    let mut stream = node.run(&["push", "k", "--retain", "--chunk", "lines"]);
     stream.write(b"1\n");
     assert_eq!(reader.read_line(), "1\n");
     stream.finish(b"2\n3\n\n").with_code(0);
@@ -114,7 +119,7 @@ fn stream_replaces_its_value_line_by_line() {
 
 #[test]
 fn key_from_an_unset_variable_is_refused() {
-    for args in [&["push", ""][..], &["request", ""], &["lock", "", "--", "true"]] {
+    for args in [&["push", ""][..], &["request", ""], &["enqueue", "q", "--key", ""], &["lock", "", "--", "true"]] {
         run(args).with_code(2).saying("the key is empty");
     }
 }
