@@ -14,6 +14,7 @@ mod lock;
 mod push;
 mod reply;
 mod request;
+mod same_cluster;
 mod serve;
 mod sub;
 mod verify;
@@ -60,7 +61,7 @@ fn run(args: Args) -> anyhow::Result<()> {
         Command::StopOrphans(args) => guard::stop_orphans(&args),
         Command::Backup(args) => backup::run(&args),
         Command::Restore(args) => backup::restore::run(&args),
-        Command::Operation(operation) => broky_operate::run(&operation),
+        Command::Operation(operation) => same_cluster::check(&operation).and_then(|()| broky_operate::run(&operation)),
         Command::Bench(args) => bench::run(&args),
         Command::Cert(args) => cert::run(&args),
         Command::Token(args) => cert::print_token(&args),

@@ -65,6 +65,28 @@ pub enum Operation {
     Set(SetArgs),
 }
 
+impl Operation {
+    /// The address of the admin port. `None` for a health check, which concerns only that node.
+    #[must_use]
+    pub fn admin(&self) -> Option<&str> {
+        Some(match self {
+            Self::Status(args) if args.ready => return None,
+            Self::Status(args) => &args.admin,
+            Self::Connections(args) => &args.list.admin,
+            Self::Subscribers(args) => &args.admin,
+            Self::Groups(args) => &args.list.admin,
+            Self::Mqtt(args) => &args.list.admin,
+            Self::Top(args) => &args.admin,
+            Self::Explain(args) => &args.admin,
+            Self::Drain(args) => &args.admin,
+            Self::Forget(args) => &args.admin,
+            Self::Gone(args) => &args.admin,
+            Self::Resolve(args) => &args.admin,
+            Self::Set(args) => &args.admin,
+        })
+    }
+}
+
 /// Runs the command until it ends.
 pub fn run(operation: &Operation) -> anyhow::Result<()> {
     match operation {

@@ -31,7 +31,7 @@ pub struct MqttArgs {
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_time)]
     offline_for: Option<Duration>,
     #[command(flatten)]
-    list: ListArgs,
+    pub(crate) list: ListArgs,
 }
 
 #[derive(Debug, Subcommand)]

@@ -29,7 +29,7 @@ pub struct SetArgs {
     timeout: Option<Duration>,
     /// The admin address of any node: host:port.
     #[arg(long, env = "BROKY_ADMIN", value_name = "ADDR", default_value = "127.0.0.1:7402", value_parser = parse_host_port)]
-    admin: String,
+    pub(crate) admin: String,
 }
 
 /// Changes the settings of the cluster, and waits until they hold for every vbucket.

@@ -3,6 +3,7 @@
 use crate::enqueue::{json, output};
 use crate::folder::folder;
 use crate::node::ServedNode;
+use crate::process::{Process, command};
 
 #[test]
 fn commands_stay_in_the_given_cluster() {
@@ -22,4 +23,18 @@ fn commands_stay_in_the_given_cluster() {
 
     assert!(!local.groups(&[]).with_code(0).text().contains("mail"));
     assert_eq!(output(&local, "sub * --from earliest --until-end"), "");
+}
+
+#[test]
+fn admin_command_refuses_another_cluster_than_that_of_the_server_variable() {
+    let local = ServedNode::start();
+    let remote = ServedNode::start();
+    local.groups(&["create", "mail", "--queue"]).with_code(0);
+    let groups = |server: &ServedNode, args: &[&str]| {
+        let mut groups = command(&[&["groups"], args].concat());
+        Process::start(groups.env("BROKY_SERVER", &server.address).env("BROKY_ADMIN", &local.admin)).wait()
+    };
+    groups(&remote, &["delete", "mail"]).with_code(78).saying("another cluster");
+    groups(&remote, &["show", "mail", "--admin", &local.admin]).with_code(0);
+    groups(&local, &["delete", "mail"]).with_code(0);
 }
