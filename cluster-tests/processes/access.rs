@@ -287,6 +287,24 @@ fn local_commands_find_the_token_in_the_data_directory() {
 }
 
 #[test]
+#[ignore = "needs root, to run a program as another user"]
+fn other_user_of_the_machine_may_connect_as_a_node_only_with_insecure() {
+    use std::os::unix::process::CommandExt as _;
+
+    let folder = Folder::new();
+    let access = write_access(&folder);
+    for (flags, is_admitted) in [(&["--access", &access][..], false), (&["--access", &access, "--insecure"], true)] {
+        let node = ServedNode::start_with(&[flags, &["--log", "info,broky_control::peer=debug"]].concat());
+        let script = format!("exec 3<>/dev/tcp/{}; printf %0200d 0 >&3; cat <&3", node.peers.replace(':', "/"));
+        let mut dialler = std::process::Command::new("bash");
+        Process::start(dialler.args(["-c", &script]).uid(65_534).current_dir("/")).wait();
+        // Only an admitted connection has its first bytes read.
+        node.process.until_said(if is_admitted { "is no peer's" } else { "may not connect as a node" });
+        assert_eq!(node.process.stderr().contains("is no peer's"), is_admitted);
+    }
+}
+
+#[test]
 fn short_admin_token_is_refused() {
     let folder = Folder::new();
     let mut node = serve(&lone_node(&["--access", &write_access(&folder)]));

@@ -117,6 +117,8 @@ pub struct NodeConfig {
     /// The node's TLS certificate. When it is set, other nodes must show a certificate too. All ports use TLS, except
     /// an admin port that other machines cannot reach. Default: none, so that nothing is encrypted.
     pub tls: Option<Arc<NodeTls>>,
+    /// Whether the operator trusts every program that reaches the peer port (`--insecure`). Default: false.
+    pub is_insecure: bool,
     /// The users and their permissions. Default: every client with a certificate may do everything, and so may every
     /// client of a port without TLS.
     pub access: Arc<Access>,
@@ -136,6 +138,11 @@ impl NodeConfig {
 
     /// The least `connection_bytes`: 4 MiB.
     pub const CONNECTION_BYTES_MIN: usize = 4 << 20;
+
+    /// Whether other users of this machine could bypass the access file by joining as a node.
+    pub(crate) fn has_private_peer_port(&self) -> bool {
+        self.access.can_change() && self.tls.is_none() && self.peer_listen.ip().is_loopback() && !self.is_insecure
+    }
 
     /// Whether clients need an identity. The admin port then needs one too, also on loopback.
     #[must_use]
@@ -178,6 +185,7 @@ impl NodeConfig {
             mqtt_order: Vec::new(),
             publishes_events: true,
             tls: None,
+            is_insecure: false,
             access: Arc::new(Access::open()),
             allowed_origins: Vec::new(),
             allowed_hosts: Vec::new(),

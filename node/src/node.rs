@@ -276,6 +276,7 @@ fn control_config(
         ancestor: saved.and_then(Saved::ancestor),
         dead_after: config.dead_after,
         tls: config.tls.clone(),
+        is_private: config.has_private_peer_port(),
         audit,
     }
 }

@@ -120,7 +120,8 @@ pub struct ServeArgs {
     /// founded. Default: half of --workers, at most 4, or fewer when --memory has less than 16 MiB for each.
     #[arg(long, env = "BROKY_SHARDS", value_name = "COUNT", value_parser = number::<u16>())]
     pub shards: Option<u16>,
-    /// Allow addresses that other hosts can reach, although there is no encryption and no authentication.
+    /// Allow addresses that other hosts can reach, although there is no encryption and no authentication. With
+    /// --access, also let other users of this machine run nodes of the cluster.
     #[arg(long, env = "BROKY_INSECURE", value_parser = SWITCH)]
     pub insecure: bool,
     /// Publish events of the cluster as messages, with keys that begin with `!system/events/`. `false` turns this off.

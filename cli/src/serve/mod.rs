@@ -55,6 +55,7 @@ pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
     open_files::raise_limit();
     let mut config = config(args, tls)?;
     config.tls = node_tls(args, tls, &config.name)?;
+    config.is_insecure = args.insecure;
     logging::start(args.log.as_deref());
     log_directory(&config);
     let save_to = config.data_dir.clone().filter(|_| config.saves_on_stop);

@@ -206,7 +206,7 @@ fn loopback_admin_port_of_a_node_with_tls_needs_an_identity() {
     let folder = Folder::new();
     let node = folder.serve(&[]);
     let create = ["create", "mail", "--queue"];
-    assert_says(&node.groups(&create), "status 401");
+    assert_says(&node.groups(&create), "this call has no identity");
     let [ca, certificate, key] = ["ca.pem", "app.pem", "app.key"].map(|name| folder.file(name));
     node.groups(&[&create[..], &["--tls-ca", &ca, "--tls-cert", &certificate, "--tls-key", &key]].concat())
         .with_code(0);

@@ -141,6 +141,7 @@ impl World {
             ancestor: None,
             dead_after: self.shape.dead_after,
             tls: None,
+            is_private: false,
             audit: None,
         };
         self.seats.push(Seat {

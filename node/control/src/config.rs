@@ -53,6 +53,8 @@ pub struct ControlConfig {
     pub dead_after: Duration,
     /// The certificate of this node. With `None`, the connections between nodes use no TLS.
     pub tls: Option<Arc<NodeTls>>,
+    /// Whether the peer port, which is on loopback, admits only the processes of this user and of root.
+    pub is_private: bool,
     /// Writes the decisions of the control plane to a file, for tests (`--audit`).
     pub audit: Option<Audit>,
 }

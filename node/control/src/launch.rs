@@ -16,7 +16,7 @@ use crate::liveness::evidence::Evidence;
 use crate::liveness::{Monitor, detector, elections, heartbeat, pulse, reach, stalls};
 use crate::local_node::{End, LocalNode, Mark};
 use crate::parts::{Control, Parts};
-use crate::peer::{DataConnection, Peers, accept_peers, links};
+use crate::peer::{DataConnection, Peers, accept_peers, can_tell_users, links};
 use crate::raft::group::{GroupError, RaftGroup};
 use crate::raft::groups::Groups;
 use crate::raft::store::{DataDirectory, StoreError};
@@ -82,6 +82,7 @@ impl Control {
             tokio::spawn(accept_peers(
                 listener,
                 config.tls.clone(),
+                config.is_private && can_tell_users(bound),
                 parts.clone(),
                 Served(server),
                 data,

@@ -11,6 +11,8 @@ pub mod handshakes;
 pub mod http2;
 #[cfg(feature = "node")]
 pub mod log_limit;
+#[cfg(all(feature = "node", unix))]
+pub mod owner;
 pub mod plain;
 mod platform;
 #[cfg(all(feature = "node", unix))]

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use broky_net::owner;
 use broky_net::port::{Permit, Port};
 use broky_net::tls::{Detached, NodeTls, Stream, begins_with_tls};
 use broky_proto::id::Member;
@@ -102,6 +103,7 @@ pub(crate) trait Gate: Send + Sync + 'static {
 pub(crate) async fn accept_peers<G, S>(
     listener: Listener,
     tls: Option<Arc<NodeTls>>,
+    is_private: bool,
     gate: Arc<G>,
     service: S,
     data: mpsc::UnboundedSender<DataConnection>,
@@ -116,6 +118,7 @@ pub(crate) async fn accept_peers<G, S>(
     match listener {
         Listener::Tcp(listener) => loop {
             let (socket, permit) = router.stats.port.accept(&listener).await;
+            let permit = permit.filter(|_| !is_private || is_of_own_user(&socket, &router.stats.port));
             tokio::spawn(router.clone().handle_socket(socket, permit, tls.clone()));
         },
         Listener::Simulated(_, mut arrivals) => {
@@ -130,6 +133,26 @@ pub(crate) async fn accept_peers<G, S>(
             }
         }
     }
+}
+
+/// Whether the system tells which user connects to the port at this address. Logs a warning if it does not.
+pub(crate) fn can_tell_users(bound: SocketAddr) -> bool {
+    let is_known = owner::is_known(bound);
+    if !is_known {
+        tracing::warn!("every user of this machine can join as a node, and read all messages: give --tls");
+    }
+    is_known
+}
+
+/// Whether the dialler runs as this process's user or as root. Both can read the node's memory anyway.
+fn is_of_own_user(socket: &TcpStream, port: &Port) -> bool {
+    let found = socket.peer_addr().and_then(|dialler| owner::of_dialler(dialler, socket.local_addr()?));
+    let Ok(Some(user)) = found else { return false };
+    let is_own = user == 0 || user == rustix::process::geteuid().as_raw();
+    if !is_own && port.note_failed_handshake("another user") {
+        tracing::warn!(user, "another user's program may not connect as a node: that needs --tls or --insecure");
+    }
+    is_own
 }
 
 /// Passes each accepted connection to the part that serves its purpose.

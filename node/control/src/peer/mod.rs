@@ -35,7 +35,7 @@ pub use data_links::{DataLink, DataLinks};
 pub use dial::{DialError, Dialler, Way};
 pub(crate) use dial::{Ending, Link};
 pub use listener::{DataConnection, PeerStats};
-pub(crate) use listener::{Gate, accept_peers};
+pub(crate) use listener::{Gate, accept_peers, can_tell_users};
 
 pub(crate) type Client = ControlClient<Link>;
 

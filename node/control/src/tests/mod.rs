@@ -95,6 +95,7 @@ fn lone_config(name: &str) -> ControlConfig {
         ancestor: None,
         dead_after: DEAD_AFTER,
         tls: None,
+        is_private: false,
         audit: None,
     }
 }
