@@ -283,6 +283,11 @@ impl Driver {
 
     fn answer(&mut self, call: CallId) -> Result<JobsResponse, ErrorCode> {
         self.run();
+        if !self.answers.contains_key(&call) {
+            // A new group looks for its gates again after this time.
+            self.pass(Duration::from_millis(2));
+            self.run();
+        }
         self.answers.remove(&call).unwrap()
     }
 
