@@ -8,7 +8,7 @@
 pub const INBOX_PREFIX: &str = crate::system::INBOXES;
 /// The key of a *sealed* inbox continues with the hash of a second key, which no request names. To subscribe to it, a user must
 /// subscribe to that second key too. So a responder cannot read the replies of other responders.
-pub const SEALED_INBOX_PREFIX: &str = "!system/inbox/sealed/";
+pub const SEALED_INBOX_PREFIX: &str = crate::system::SEALED_INBOXES;
 /// The header of a request that names the inbox.
 pub const REPLY_TO: &str = "broky-reply-to";
 /// The header with the id of a request. The reply carries the same id.

@@ -22,6 +22,8 @@ pub const MQTT_RECORDS: &str = "!system/mqtt/";
 pub const EVENTS: &str = "!system/events";
 /// The key of an inbox is this text, followed by a random number. See [`crate::request`].
 pub const INBOXES: &str = "!system/inbox/";
+/// The key of a sealed inbox is this text, followed by a hash. See [`crate::request::SEALED_INBOX_PREFIX`].
+pub const SEALED_INBOXES: &str = "!system/inbox/sealed/";
 /// The key of the empty message with whose commit a leader confirms that a condition has failed.
 pub const BARRIER: &str = "!system/barrier";
 /// The keys with the positions of the Kafka source begin with this text and a slash.
