@@ -103,6 +103,7 @@ impl GroupBuilder {
         let map = shared.feed.first_map().await;
         let session = Arc::new(Session::new(&join));
         shared.register_member(&session);
+        let mut attempt = Attempt(Some(&session));
         let call = Consume { session: Arc::clone(&session), join, map };
         let (backoff, last_failure) = (shared.backoff, LastFailure::default());
         let mut opening = Opening { shared, call, silence_timeout, backoff, last_failure: last_failure.clone() };
@@ -112,7 +113,19 @@ impl GroupBuilder {
         opening.backoff = opened.backoff;
         last_failure.set(None);
         tokio::spawn(Driver { opening, connection: connection.clone() }.run(opened.stream));
-        Ok(GroupMember { session, connection, last_failure })
+        attempt.0 = None;
+        Ok(GroupMember { session: Arc::clone(&session), connection, last_failure })
+    }
+}
+
+/// Ends the session of a join that fails or is cancelled. It has no driver to do that, and closing the client waits for it.
+struct Attempt<'a>(Option<&'a Session>);
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        if let Some(session) = self.0 {
+            session.finish(None);
+        }
     }
 }
 

@@ -189,6 +189,20 @@ async fn differing_options_are_refused_by_name() {
 }
 
 #[tokio::test]
+async fn close_ends_when_a_join_is_given_up() {
+    use futures_util::FutureExt as _;
+
+    let (_broker, client) = start().await;
+    let _member = client.group("g", ["*"]).await.unwrap();
+    let mut joining = client.group("other", ["*"]).into_future();
+    assert!((&mut joining).now_or_never().is_none());
+    let mut closing = Box::pin(client.close());
+    assert!((&mut closing).now_or_never().is_none());
+    drop(joining);
+    in_time(closing).await;
+}
+
+#[tokio::test]
 async fn lost_messages_are_reported() {
     let (broker, client) = start().await;
     let mut member = client.group("g", ["*"]).await.unwrap();
