@@ -88,10 +88,13 @@ impl Guard for Admission {
     fn admit<'a>(&'a self, head: &'a Parts, caller: &'a Caller, is_open: bool) -> BoxFuture<'a, Result<(), Answer>> {
         Box::pin(async move {
             self.hosts.check(head)?;
+            if is_open {
+                return Ok(());
+            }
             if head.headers.contains_key(header::AUTHORIZATION) {
                 self.admin.config.access.refresh().await;
             }
-            if is_open { Ok(()) } else { self.admin.authorize(caller, &head.headers) }
+            self.admin.authorize(caller, &head.headers)
         })
     }
 }
