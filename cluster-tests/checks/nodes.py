@@ -4,7 +4,7 @@ Each `Processes` has a folder for logs and data. The folder stays after a failur
 the processes that it has started.
 
 Several scripts can run at the same time, because each one locks its ports in one shared file. The ports lie below those of the
-Rust tests, and below the kernel's ephemeral range. So no other socket gets the port of a killed node (see node/src/ports.rs).
+Rust tests, and below the kernel's ephemeral range. So no other socket gets the port of a killed node (see node/src/helpers/ports.rs).
 """
 
 from __future__ import annotations

@@ -6,40 +6,25 @@
 //! - `worker`: moves the messages between sockets and its shard. Clients reach it through `gateway`, as the users of
 //!   `access`.
 //! - `threads`: runs the workers, on one thread while that thread can carry the load.
-//! - `shell`: the control thread. It runs the control plane, accepts connections, and serves `admin`.
+//! - `node`: the control thread. It runs the control plane, accepts connections, and serves `admin`.
 
 #![deny(missing_docs)]
 
-mod accept;
 mod access;
 mod admin;
-mod advertise;
 mod audit;
 mod backlogs;
-mod certificate;
-pub mod checked_file;
-mod client_memory;
 mod config;
+mod facts;
 mod gateway;
-mod hosts;
-mod json_line;
-mod json_lists;
-mod latency;
-mod limits;
-mod log;
-mod losses;
+mod helpers;
+mod memory;
 mod node;
 pub mod platform;
-mod ports;
-mod process_memory;
 mod ready;
 mod saved;
-mod shell;
-mod shortages;
-mod task;
 mod threads;
 mod worker;
-mod zones;
 
 pub use crate::access::{Access, AccessError};
 pub use admin::json;
@@ -47,8 +32,8 @@ pub use admin::token::LocalToken;
 pub use broky_control::{AuditEvent, AuditRecord, End};
 pub use config::{NodeConfig, StartError};
 pub use gateway::{JsonMessage, Origin, OriginError, json_of_job, json_of_message, message_of_json};
-pub use limits::{LimitSource, MemoryLimit};
-pub use log::count_dropped_log_lines;
+pub use memory::limits::{LimitSource, MemoryLimit};
+pub use facts::log::count_dropped_log_lines;
 pub use node::Node;
-pub use ports::Ports;
-pub use saved::{is_saved_file, serve_saved_file};
+pub use helpers::ports::Ports;
+pub use saved::{checked_file, is_saved_file, serve_saved_file};

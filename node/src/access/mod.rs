@@ -10,6 +10,7 @@
 //! Without a file, a client with a certificate of the cluster's CA may do everything, and so may every client of a port
 //! without TLS.
 
+pub(crate) mod certificate;
 mod devices;
 mod files;
 mod limit;
@@ -131,8 +132,8 @@ impl Access {
             file,
             memory_bytes: OnceLock::new(),
             files: Arc::default(),
-            verifiers: Arc::new(Semaphore::new(crate::limits::CORES.div_ceil(4))),
-            password_verifiers: Arc::new(Semaphore::new(crate::limits::CORES.div_ceil(4))),
+            verifiers: Arc::new(Semaphore::new(crate::memory::limits::CORES.div_ceil(4))),
+            password_verifiers: Arc::new(Semaphore::new(crate::memory::limits::CORES.div_ceil(4))),
             removed: RwLock::default(),
             rules: RwLock::new((0, Arc::new(rules))),
             admin_tokens: RwLock::default(),

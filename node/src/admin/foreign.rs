@@ -11,7 +11,7 @@ use http::request::Parts;
 use http::{StatusCode, header};
 
 use super::Admin;
-use crate::hosts::{OwnHosts, host_of};
+use crate::config::hosts::{OwnHosts, host_of};
 
 /// The `Host` headers that the admin port accepts.
 pub(super) struct Hosts {
@@ -34,7 +34,7 @@ impl Hosts {
         {
             let reason = format!(
                 "the Host header names no host of this node: use its address or TLS, or start it with --allow-host {}",
-                crate::advertise::split(host).0
+                crate::helpers::advertise::split(host).0
             );
             return Err(Answer::text(StatusCode::FORBIDDEN, reason));
         }

@@ -14,9 +14,9 @@ use super::Admin;
 use super::json::{GroupChange, GroupChanged, SeekTarget};
 use super::messages::reader;
 use super::report::unix_seconds;
-use crate::client_memory::Purpose;
+use crate::memory::clients::Purpose;
 use crate::gateway::jobs::{chunks, parse_selection};
-use crate::process_memory::Reservation;
+use crate::memory::process::Reservation;
 
 /// The server reads no longer body.
 const BODY_BYTES_MAX: usize = 2 << 20;

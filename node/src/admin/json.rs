@@ -400,13 +400,13 @@ pub struct Log {
 #[serde(default, deny_unknown_fields)]
 pub struct GroupChange {
     /// The patterns. An update without patterns keeps the present ones.
-    #[serde(deserialize_with = "crate::json_lists::list")]
+    #[serde(deserialize_with = "crate::helpers::json_lists::list")]
     pub patterns: Vec<String>,
     /// The key_partitions of a new group.
-    #[serde(deserialize_with = "crate::json_lists::list")]
+    #[serde(deserialize_with = "crate::helpers::json_lists::list")]
     pub key_partitions: Vec<String>,
     /// The names and values of the options to set.
-    #[serde(deserialize_with = "crate::json_lists::pairs")]
+    #[serde(deserialize_with = "crate::helpers::json_lists::pairs")]
     pub options: std::collections::BTreeMap<String, String>,
     /// The target of a seek.
     pub to: Option<SeekTarget>,

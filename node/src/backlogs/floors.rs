@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use super::lock;
 use crate::admin::Admin;
 use crate::admin::report::Question;
-use crate::task::spawn;
+use crate::helpers::task::spawn;
 use crate::worker::ToWorker;
 
 /// The shortest pause between two questions.

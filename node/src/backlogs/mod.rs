@@ -30,11 +30,11 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch}
 
 pub(crate) use self::definitions::Definitions;
 use crate::admin::Admin;
-use crate::losses::SeenLosses;
-use crate::shortages::Shortages;
-use crate::task::spawn;
+use crate::facts::losses::SeenLosses;
+use crate::facts::shortages::Shortages;
+use crate::helpers::task::spawn;
 use crate::worker::{Sought, StreamProgress};
-use crate::zones::NodeZones;
+use crate::facts::zones::NodeZones;
 
 /// A node asks the others for responders this many times at once, and then pauses. So its clients cannot keep the control
 /// threads from their heartbeats.

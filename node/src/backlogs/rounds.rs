@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 use crate::admin::Admin;
 use crate::admin::report::Question;
-use crate::task::{AbortOnDrop, spawn};
+use crate::helpers::task::{AbortOnDrop, spawn};
 use crate::worker::ToWorker;
 
 /// The shortest pause between two rounds to one node, unless it lacks a new gate.

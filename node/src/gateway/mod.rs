@@ -34,7 +34,7 @@ pub(crate) use self::http::jobs;
 pub use self::http::{JsonMessage, Origin, OriginError, json_of_job, json_of_message, message_of_json};
 use self::mqtt::Proof;
 use self::sniff::{Replayed, Sniffed, sniff};
-use crate::client_memory::{Charge, Purpose};
+use crate::memory::clients::{Charge, Purpose};
 use crate::config::NodeConfig;
 use crate::threads::deferred_while;
 use crate::worker::{Connection, Gateway, Protocol};

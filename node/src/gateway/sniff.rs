@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 
 use broky_net::handshakes::Handshakes;
 
-use crate::process_memory::{Intake, pressure};
+use crate::memory::process::{Intake, pressure};
 use crate::threads::Movable;
 use crate::worker::Gauge;
 

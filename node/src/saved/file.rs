@@ -18,7 +18,7 @@ use broky_ring::saved::Trust;
 use broky_shard::{Loaded, Outbox, SavedRecord, Shard, Survey};
 use serde::{Deserialize, Serialize};
 
-use crate::checked_file::{PREFIX_BYTES, Reader, Writer};
+use crate::saved::checked_file::{PREFIX_BYTES, Reader, Writer};
 
 const MAGIC: &[u8; 12] = b"broky saved\n";
 const VERSION: u32 = 2;
@@ -187,7 +187,7 @@ impl SavedFile {
                 let Some((head, body)) = reader.read()? else { break };
                 loader.add(head, body, out).map_err(io::Error::other)?;
                 // The history must give way to the rest of the process during a load too.
-                crate::process_memory::note_transfer(body.len());
+                crate::memory::process::note_transfer(body.len());
             }
         }
         loader.finish(out).map_err(io::Error::other)

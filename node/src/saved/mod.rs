@@ -9,6 +9,7 @@
 //!
 //! **Invariant:** a process renames the file before it serves a client or a node, and only a newer core displaces a core.
 
+pub mod checked_file;
 mod file;
 mod kept;
 mod outlook;

@@ -23,7 +23,7 @@ use super::file::{Header, SavedFile, boots_in};
 use super::kept::{CUT, KEPT, give_way, keep, restore_command};
 use super::{DRAFT, FILE, free_bytes, sync_names};
 use crate::config::StartError;
-use crate::limits::{MemoryLimit, limit_for_load, limit_for_memory};
+use crate::memory::limits::{MemoryLimit, limit_for_load, limit_for_memory};
 
 /// Has the boot id of the process that has saved the file, and those of the later processes that have not served.
 const STARTS: &str = "saved.starts";

@@ -20,7 +20,7 @@ use broky_shard::{Outbox, Shard};
 use super::file::{Header, core_bytes, history_bytes, write_core, write_history};
 use super::kept::{KEPT, Kept, give_way, keep};
 use super::{DRAFT, FILE, free_bytes, sync_names};
-use crate::checked_file::Writer;
+use crate::saved::checked_file::Writer;
 use crate::worker::now_unix_ns;
 
 /// The room for the header, and for the partly filled blocks of the disk.

@@ -40,7 +40,7 @@ pub(crate) use self::tasks::enter_worker;
 pub(crate) use self::tasks::{OwnedTask, SameRun, Task, defer, is_last_ready, spawn, task_time, turns};
 pub(crate) use self::turns::{Bulk, TURN_TIME, Turns, deferred_while, give_way};
 pub(crate) use self::writes::{Urgency, flush_soon};
-use crate::limits::CORES;
+use crate::memory::limits::CORES;
 use crate::platform::cores_without_quota;
 
 /// A thread adds its work to that of the node at most this often.
@@ -207,7 +207,7 @@ impl Thread {
             .build()?;
         let (line, turns) = (Arc::<Mutex<Line>>::default(), Arc::<Mutex<Turns>>::default());
         runtime.spawn(cycle::keep_running(number, line.clone(), turns.clone()));
-        runtime.spawn(crate::process_memory::keep_releasing());
+        runtime.spawn(crate::memory::process::keep_releasing());
         runtime.spawn(async move { awake.keep_awake().await });
         let (runs, ended) = oneshot::channel();
         let thread = Self { line, turns, spin, _runs: runs };

@@ -64,7 +64,7 @@ impl Movable {
 fn count(bytes: usize) -> usize {
     let (transfers, all_bytes) = TRANSFERS.get();
     TRANSFERS.set((transfers + 1, all_bytes + bytes));
-    crate::process_memory::note_transfer(bytes);
+    crate::memory::process::note_transfer(bytes);
     bytes
 }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt as _;
 
 use super::tasks::{defer, runs_urgently, turn_end};
-use crate::latency::Timings;
+use crate::helpers::latency::Timings;
 
 /// After this much work, a thread writes its frames. It also looks for input, unless urgent tasks are still ready.
 pub(crate) const TURN_TIME: Duration = Duration::from_micros(100);

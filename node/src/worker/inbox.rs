@@ -28,7 +28,7 @@ use super::{
     Gateway, Groups, Lag, LoadReport, MemberCall, PublicId, ReaderReport, Recovery, Selection, Sought, StreamProgress,
     Worker,
 };
-use crate::latency::Timings;
+use crate::helpers::latency::Timings;
 use crate::threads::{Turns, give_way, mailbox, spawn, turns};
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
@@ -320,7 +320,7 @@ impl Worker {
         let budget = &shard.config().memory;
         let mut limits = budget.limits();
         limits.extend([
-            ("process", crate::limits::process_limit_bytes(budget.limit_bytes(), 0) - budget.limit_bytes()),
+            ("process", crate::memory::limits::process_limit_bytes(budget.limit_bytes(), 0) - budget.limit_bytes()),
             ("arriving", self.clients.incomplete.max()),
             ("waiting", self.pushes.bytes.waiting_max()),
             ("windows", self.peers.windows.bytes_max()),

@@ -15,7 +15,7 @@ use super::mqtt::Mqtt;
 use super::{FromWorker, Gateway, Groups, InTransit, SharedLinks, Worker};
 use crate::access::Access;
 use crate::backlogs::Hub;
-use crate::client_memory::ClientMemory;
+use crate::memory::clients::ClientMemory;
 use crate::threads::{Task, spawn};
 
 /// The settings and channels of a worker.

@@ -84,7 +84,7 @@ use self::peer::peers::Peers;
 use self::peer::relays::Relays;
 use self::peer::replicate::Replication;
 use crate::backlogs::Hub;
-use crate::process_memory::Guard;
+use crate::memory::process::Guard;
 use crate::threads::{Cell, give_way};
 use connection::{Clients, ConnectionId};
 use groups::{Groups, ResponseReceiver};

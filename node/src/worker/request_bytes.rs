@@ -8,7 +8,7 @@ use broky_net::http2::WindowBudget;
 
 use super::bulk::SmallTraffic;
 use super::openings::Openings;
-use crate::process_memory::{Pressure, pressure};
+use crate::memory::process::{Pressure, pressure};
 
 /// The lowest possible limit on the total size of requests. It applies to nodes with little memory.
 const BYTES_MAX_MIN: usize = 32 << 20;

@@ -45,7 +45,7 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Arc<Worker> {
         serving: Arc::default(),
         stop_timeout: Duration::MAX,
         in_transit: InTransit::new(Budget::SHARD_BYTES_MIN),
-        client_memory: crate::client_memory::ClientMemory::new(1 << 20),
+        client_memory: crate::memory::clients::ClientMemory::new(1 << 20),
         message_bytes_max: 1 << 20,
         inboxes: vec![crate::threads::mailbox::open().0],
         topology: watch::channel(TopologyResponse::default()).1,

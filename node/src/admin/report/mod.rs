@@ -42,7 +42,7 @@ use super::Admin;
 use super::json::{
     Explained, Latency, Log, MqttSessions, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Storage, Subscribers,
 };
-use crate::latency::Latencies;
+use crate::helpers::latency::Latencies;
 use crate::worker::{self, HeldLog, Lag, PublicId, ReaderReport, Sought, StreamProgress, ToWorker, WorkerStats};
 
 /// A request to one node. Each variant asks for a report about that node, except `CloseConnection`, `DeleteGroup`,

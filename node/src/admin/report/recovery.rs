@@ -22,7 +22,7 @@ use super::shortages::answering_processes;
 use super::{Question, outlook};
 use crate::admin::Admin;
 use crate::admin::json::Outlook;
-use crate::shortages::QUEUE_LOST;
+use crate::facts::shortages::QUEUE_LOST;
 use crate::worker::{Recovered, Recovery, ToWorker, now_unix_ns};
 
 /// `/status` waits this long for another node. A node that is silent for longer soon counts as dead.

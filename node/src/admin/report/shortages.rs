@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::outlook::{NOTHING_LOST, NOTHING_TO_DO, list};
 use crate::admin::Admin;
 use crate::admin::json::{Outlook, Shortage};
-use crate::shortages::{Cause, Effect, LOST_NAMES_MAX, NAMES_MAX, QUEUE_LOST, Sign};
+use crate::facts::shortages::{Cause, Effect, LOST_NAMES_MAX, NAMES_MAX, QUEUE_LOST, Sign};
 use crate::worker::{Counts, ToWorker};
 
 /// How long the status mentions an eviction.
@@ -231,7 +231,7 @@ fn in_words(seconds: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shortages::Shortages;
+    use crate::facts::shortages::Shortages;
 
     #[test]
     fn status_names_many_lost_queues_for_a_day() {

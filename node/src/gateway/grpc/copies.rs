@@ -13,7 +13,7 @@ use prost::Message as _;
 use super::body::ServerBody;
 use super::read::Messages;
 use super::status::{ok_trailers, violation};
-use crate::process_memory::Reservation;
+use crate::memory::process::Reservation;
 use crate::worker::Session;
 
 pub(super) async fn copies(session: Session, request: Request<Received>) -> Result<ServerBody, Refusal> {

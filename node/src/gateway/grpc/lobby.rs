@@ -27,7 +27,7 @@ use crate::gateway::FIRST_REQUEST_TIMEOUT;
 use crate::gateway::http::{WebPages, respond_unready};
 use crate::gateway::mqtt;
 use crate::gateway::sniff::{Sniffed, sniff};
-use crate::task::spawn;
+use crate::helpers::task::spawn;
 
 /// The lobby opens after this time. A node usually has its cluster before that, and its first clients just wait.
 const OPEN_AFTER: Duration = Duration::from_millis(800);

@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::task::unconstrained;
 
 use super::HttpBody;
-use crate::client_memory::{Charge, Purpose};
+use crate::memory::clients::{Charge, Purpose};
 use crate::gateway::sniff::Replayed;
 use crate::threads::Cell;
 use crate::worker::Connection;

@@ -20,7 +20,7 @@ use super::query::Query;
 use super::queue;
 use super::read::{RequestBody, read_body};
 use crate::gateway::taker::{WAIT_MS_DEFAULT, receipts_of};
-use crate::json_lists::List;
+use crate::helpers::json_lists::List;
 use crate::worker::Session;
 
 const PAGE_DEFAULT: u32 = 100;

@@ -15,7 +15,7 @@ use serde::Serialize;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 
 use super::answer::CHUNK_BYTES;
-use crate::json_line::write_json;
+use crate::helpers::json_line::write_json;
 
 /// A payload is converted in pieces of this size. It is a multiple of three, so that base64 pads only the last piece.
 const PIECE_BYTES: usize = 3 << 11;

@@ -13,8 +13,8 @@ use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 
-use crate::json_lists::{List, Pairs, TOO_MANY};
-use crate::process_memory::Reservation;
+use crate::helpers::json_lists::{List, Pairs, TOO_MANY};
+use crate::memory::process::Reservation;
 
 /// The events of a subscription that neither have a message nor report a loss.
 const QUIET_EVENTS: [&str; 5] = ["ready", "latest", "expired", "position", "heartbeat"];

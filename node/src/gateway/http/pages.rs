@@ -15,9 +15,9 @@ use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, header};
 use thiserror::Error;
 
 use super::answer::{Failure, HttpBody};
-use crate::advertise::split;
+use crate::helpers::advertise::split;
 use crate::config::NodeConfig;
-use crate::hosts::{OwnHosts, host_of};
+use crate::config::hosts::{OwnHosts, host_of};
 
 /// The origin of web pages, such as `https://shop.example`, in the form that browsers send. `*` stands for all origins.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -16,7 +16,7 @@ use super::answer::{Failure, HttpBody, JSON};
 use super::events::open_of;
 use super::json::Json;
 use super::query::Query;
-use crate::client_memory::Charge;
+use crate::memory::clients::Charge;
 use crate::gateway::deliveries::{Deliveries, Item};
 use crate::gateway::value::{IDLE_HEARTBEATS_MAX, NO_VALUE, read_value, unavailable};
 use crate::worker::Session;

@@ -18,7 +18,7 @@ pub(super) use self::websocket::WebSocket;
 use super::sniff::{HTTP1_STALL_MAX, Replayed, dismiss};
 use super::{FIRST_REQUEST_TIMEOUT, REFUSAL_TIME, Room};
 use crate::access::Credential;
-use crate::client_memory::Purpose;
+use crate::memory::clients::Purpose;
 use crate::worker::{Connection, Session};
 
 /// The memory of a connection, in addition to the charge of its call.

@@ -13,7 +13,7 @@ use tokio::io::ReadBuf;
 use tokio::time::{Sleep, sleep};
 
 use super::Transport;
-use crate::client_memory::{Charge, Purpose};
+use crate::memory::clients::{Charge, Purpose};
 use crate::worker::{Arrival, Connection, MqttCall};
 
 const READ_BYTES: usize = 16 << 10;

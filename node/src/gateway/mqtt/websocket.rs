@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tungstenite::protocol::{Role, WebSocketConfig, WebSocketContext};
 use tungstenite::{Error, Message};
 
-use crate::client_memory::{Charge, Purpose};
+use crate::memory::clients::{Charge, Purpose};
 use crate::gateway::sniff::Replayed;
 use crate::worker::Connection;
 

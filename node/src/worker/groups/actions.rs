@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::Driver;
 use super::call::ResponseSender;
 use crate::backlogs::Errand;
-use crate::shortages::Cause;
+use crate::facts::shortages::Cause;
 use crate::threads::{OwnedTask, spawn};
 use crate::worker::Worker;
 use crate::worker::records::{Owner, RecordsDriver};

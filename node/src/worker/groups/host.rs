@@ -12,7 +12,7 @@ use crate::backlogs::Hub;
 use crate::worker::now_unix_ns;
 use crate::worker::peer::peers::Peers;
 use crate::worker::service::Service;
-use crate::zones::is_old_zone;
+use crate::facts::zones::is_old_zone;
 
 pub(super) struct WorkerHost<'a> {
     pub(super) shard: &'a MappedShard<'a>,

@@ -33,7 +33,7 @@ use self::actions::Call;
 use self::host::WorkerHost;
 use super::records::RecordsDriver;
 use super::{Worker, WorkerConfig, now_unix_ns, shutting_down};
-use crate::process_memory::Reservation;
+use crate::memory::process::Reservation;
 use crate::threads::{Cell, spawn};
 
 /// The coordinator of a worker, with its calls and subscriptions.

@@ -27,7 +27,7 @@ use super::paths::{self, Receiver};
 use super::relay_bodies::{HistoryBody, RelayBody};
 use super::shared::ShareId;
 use super::{FORWARD_WINDOW_BYTES, FRAME_BYTES_MAX, FrameQueue, Frames, Method, SERIAL, SHARE, STREAM_WINDOW_BYTES};
-use crate::process_memory::{Pressure, pressure};
+use crate::memory::process::{Pressure, pressure};
 use crate::threads::{Movable, spawn};
 use crate::worker::Worker;
 use crate::worker::request_bytes::PRESSED_BYTES_MAX;

@@ -12,7 +12,7 @@ use tokio::time::Sleep;
 
 use super::Session;
 use super::held::SMALL_BYTES_MAX;
-use crate::shortages::Cause;
+use crate::facts::shortages::Cause;
 use crate::worker::Worker;
 
 /// Time that a client has to complete a message, or to send another [`PROGRESS_BYTES`] of it.

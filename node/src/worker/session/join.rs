@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use super::ask::outcome_of;
 use super::{Held, Requests, Session};
 use crate::audit::Audit;
-use crate::client_memory::Purpose;
+use crate::memory::clients::Purpose;
 use crate::threads::spawn;
 use crate::worker::CallEnd;
 use crate::worker::groups::{Groups, MemberCall, ResponseReceiver};

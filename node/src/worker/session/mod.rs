@@ -61,7 +61,7 @@ pub(crate) use self::subscribe::SubscribeCall;
 use super::connection::ConnectionId;
 use super::{Gauge, Worker};
 use crate::access::{CountedConnection, User};
-use crate::client_memory::{Charge, Purpose};
+use crate::memory::clients::{Charge, Purpose};
 
 /// The encoded requests of one call, as a gateway receives them. An error ends the call.
 pub(crate) trait Requests: Stream<Item = Result<Bytes, Refusal>> + Unpin + Send + 'static {}

@@ -6,7 +6,7 @@ use broky_proto::{exact_pattern, read};
 use bytes::Bytes;
 
 use super::Session;
-use crate::client_memory::{Charge, Purpose};
+use crate::memory::clients::{Charge, Purpose};
 
 /// The charge of a call covers a response up to this size.
 const UNCHARGED_BYTES_MAX: usize = 1 << 10;

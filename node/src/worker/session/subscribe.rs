@@ -21,8 +21,8 @@ use tokio::time::Sleep;
 
 use super::end::Expiry;
 use super::{Leave, Requests, Session};
-use crate::client_memory::Charge;
-use crate::process_memory::Reservation;
+use crate::memory::clients::Charge;
+use crate::memory::process::Reservation;
 use crate::threads::{Bulk, SameRun};
 use crate::worker::responders::common_prefix;
 use crate::worker::{StreamProgress, StreamTicket, Worker};

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::message;
-use crate::client_memory::Charge;
+use crate::memory::clients::Charge;
 use crate::gateway::deliveries::{Deliveries, Item};
 use crate::gateway::position::{IdError, Position, SUFFIX_CHANGES_MAX, suffix_of, trimmed};
 use crate::worker::Session;

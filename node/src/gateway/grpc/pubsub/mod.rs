@@ -44,7 +44,7 @@ use super::standard::StandardBody;
 use super::status::{bound_message, violation};
 use crate::gateway::trace::trace_of;
 use crate::gateway::value::{NO_VALUE, read_value};
-use crate::process_memory::Reservation;
+use crate::memory::process::Reservation;
 use crate::worker::{PushTurn, Session, client_name};
 
 pub(super) const SUBSCRIBE: &str = "/broky.pubsub.v1.PubSub/Subscribe";

@@ -14,7 +14,7 @@ use http_body::{Body, Frame};
 use tonic::Status;
 
 use super::{Batches, SmallFrames, bound_message, status_of};
-use crate::client_memory::Charge;
+use crate::memory::clients::Charge;
 use crate::worker::Session;
 
 /// One unsent batch of this size needs no charge. So a reader of small batches continues while stalled readers fill the memory.

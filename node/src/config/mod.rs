@@ -1,5 +1,7 @@
 //! The configuration of a node, and the errors that prevent its start.
 
+pub(crate) mod hosts;
+
 use std::io;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
@@ -17,7 +19,7 @@ use thiserror::Error;
 
 use crate::access::Access;
 use crate::gateway::Origin;
-use crate::limits::{CORES, MemoryLimit};
+use crate::memory::limits::{CORES, MemoryLimit};
 
 /// The upper limit for a node's default number of workers.
 const WORKERS_MAX: usize = 64;

@@ -4,6 +4,9 @@
 //! a cluster has registered this process, because their shards need the cluster's id and the node's identity. Then the
 //! node serves clients.
 
+mod accept;
+mod shell;
+
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::path::Path;
@@ -20,14 +23,14 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::admin::Admin;
 use crate::admin::report::Journal;
-use crate::advertise::advertised;
+use crate::helpers::advertise::advertised;
 use crate::backlogs::{Definitions, Hub};
-use crate::client_memory::ClientMemory;
+use crate::memory::clients::ClientMemory;
 use crate::config::{NodeConfig, StartError};
 use crate::gateway::{SILENT_BYTES, StandardServices};
 use crate::ready::Readiness;
 use crate::saved::{Saved, others_have_all, save};
-use crate::shell::{Shell, Thread, budget};
+use crate::node::shell::{Shell, Thread, budget};
 use crate::worker::Inbox;
 
 /// A running node. Drop it to stop the node.

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use http::{HeaderMap, Uri, header};
 
-use crate::advertise::split;
+use crate::helpers::advertise::split;
 use crate::config::NodeConfig;
 use crate::gateway::Origin;
 use crate::platform::host_name;

@@ -18,18 +18,18 @@ use futures_util::future::{FutureExt as _, join_all};
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::accept::keep_accepting;
+use crate::node::accept::keep_accepting;
 use crate::access;
 use crate::admin::{self, Admin};
 use crate::backlogs::{self, Errand, Hub};
-use crate::certificate::keep_fresh;
-use crate::client_memory::ClientMemory;
+use crate::access::certificate::keep_fresh;
+use crate::memory::clients::ClientMemory;
 use crate::config::{NodeConfig, StartError};
 use crate::gateway::{ClientPort, StandardServices, serve_lobby};
-use crate::limits::{CORES, MemoryLimit};
-use crate::process_memory::{Guard, note_transfer};
+use crate::memory::limits::{CORES, MemoryLimit};
+use crate::memory::process::{Guard, note_transfer};
 use crate::saved::{Saved, keep_reporting, keep_room};
-use crate::task::{AbortOnDrop, spawn};
+use crate::helpers::task::{AbortOnDrop, spawn};
 use crate::threads::Running;
 use crate::worker::{Ended, FromWorker, InTransit, Inbox, SharedLinks, Start, ToWorker, WorkerConfig};
 

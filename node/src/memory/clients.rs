@@ -12,7 +12,7 @@ use broky_proto::error::Refusal;
 use broky_proto::v1::ErrorCode;
 use tokio::time::Instant;
 
-use crate::process_memory::{Passes, Pressure, pressure};
+use crate::memory::process::{Passes, Pressure, pressure};
 
 /// While the process is short of memory, new connections may fill only this much. A crowd of waiting connections could otherwise
 /// keep the pressure up by itself, and no client would be served.
