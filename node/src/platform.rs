@@ -11,6 +11,10 @@ use std::sync::LazyLock;
 #[cfg(target_os = "linux")]
 use rustix::fs::Advice;
 
+/// The number of cores that this process may use, by its CPU quota and its affinity mask. It is read once.
+pub(crate) static CORES: LazyLock<usize> =
+    LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
+
 /// The resident memory of this process, in bytes.
 pub(crate) fn resident_bytes() -> u64 {
     memory_stats::memory_stats().map_or(0, |stats| stats.physical_mem as u64)

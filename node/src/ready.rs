@@ -11,7 +11,7 @@ use broky_control::Control;
 use broky_net::tls::NodeTls;
 
 use crate::admin::ask;
-use crate::admin::report::outlook::list;
+use crate::helpers::words::list;
 use crate::worker::{Inbox, Recovery, ToWorker};
 
 /// The parts of the node on which its readiness depends.

@@ -48,6 +48,8 @@ pub(crate) use limit::{CountedConnection, Meter};
 pub(crate) use mqtt::MqttUser;
 pub use rules::AccessError;
 use rules::{Rules, TokenHash};
+
+use crate::helpers::words::shutting_down;
 pub(crate) use user::User;
 
 /// How often the node checks whether the access file has changed.
@@ -132,8 +134,8 @@ impl Access {
             file,
             memory_bytes: OnceLock::new(),
             files: Arc::default(),
-            verifiers: Arc::new(Semaphore::new(crate::memory::limits::CORES.div_ceil(4))),
-            password_verifiers: Arc::new(Semaphore::new(crate::memory::limits::CORES.div_ceil(4))),
+            verifiers: Arc::new(Semaphore::new(crate::platform::CORES.div_ceil(4))),
+            password_verifiers: Arc::new(Semaphore::new(crate::platform::CORES.div_ceil(4))),
             removed: RwLock::default(),
             rules: RwLock::new((0, Arc::new(rules))),
             admin_tokens: RwLock::default(),
@@ -242,7 +244,7 @@ impl Access {
             let _permit = permit;
             expected.verifies(&password)
         });
-        verified.await.map_err(|_| crate::worker::shutting_down())
+        verified.await.map_err(|_| shutting_down())
     }
 
     async fn verify(&self, token: &[u8]) -> Result<Result<User, String>, Refusal> {
@@ -253,7 +255,7 @@ impl Access {
             let _permit = permit;
             signed::verify(rules.signers.values(), &token)
         });
-        verified.await.map_err(|_| crate::worker::shutting_down())
+        verified.await.map_err(|_| shutting_down())
     }
 
     fn refuse(&self, reason: String) -> Refusal {

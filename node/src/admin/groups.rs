@@ -14,8 +14,8 @@ use super::Admin;
 use super::json::{GroupChange, GroupChanged, SeekTarget};
 use super::messages::reader;
 use super::report::unix_seconds;
-use crate::memory::clients::Purpose;
 use crate::gateway::jobs::{chunks, parse_selection};
+use crate::memory::clients::Purpose;
 use crate::memory::process::Reservation;
 
 /// The server reads no longer body.

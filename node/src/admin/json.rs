@@ -7,6 +7,7 @@ pub use broky_control::{ClusterStatus, DiskStatus, NodeStatus, RaftStatus};
 use serde::{Deserialize, Serialize};
 
 pub use super::report::events::Event;
+pub use crate::saved::{Save, SavedFile};
 pub use crate::worker::{ConnectionReport, Excerpt, FoundMessage, LoadReport, ReaderReport, Usage};
 pub use broky_group::{GroupReport, MemberReport};
 pub use broky_mqtt::SessionReport;
@@ -88,44 +89,6 @@ pub struct Outlook {
     pub saves: Vec<Save>,
     /// The files with values or jobs that the cluster may lack.
     pub saved_files: Vec<SavedFile>,
-}
-
-/// The data that a node would save if it stopped now.
-#[derive(Clone, Default, Serialize, Deserialize, Debug)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct Save {
-    /// The name of the node.
-    pub node: String,
-    /// `all`, `core` or `nothing`. With `core`, the node keeps its values and jobs, but not its oldest messages.
-    pub keeps: String,
-    /// The same in words, with the cause.
-    pub summary: String,
-    /// The estimated size of the whole file.
-    pub needed_bytes: u64,
-    /// Whether the save needs the room of a file that the status offers. Restore or copy that file before the stop.
-    pub displaces_file: bool,
-}
-
-impl Save {
-    pub(crate) const ALL: &str = "all";
-    pub(crate) const CORE: &str = "core";
-    pub(crate) const NOTHING: &str = "nothing";
-}
-
-/// A file of a planned stop.
-#[derive(Clone, Default, Serialize, Deserialize, Debug)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct SavedFile {
-    /// The name of the node that has the file.
-    pub node: String,
-    /// The time since the stop.
-    pub age_seconds: u64,
-    /// Whether the node has yet to join its cluster. It then renames the file, and loads the copies that count.
-    pub is_pending: bool,
-    /// The command that adds the file's values and jobs to a cluster. Run it on the node's machine.
-    pub command: String,
 }
 
 /// A limit that rejects or drops the data of users.

@@ -32,10 +32,10 @@ use self::report::events::keep_watching;
 use self::report::{Journal, keep_history, keep_recording};
 use crate::access::Credential;
 use crate::backlogs::Hub;
-use crate::memory::clients::ClientMemory;
 use crate::config::NodeConfig;
-use crate::ready::Readiness;
 use crate::helpers::task::{AbortOnDrop, spawn};
+use crate::memory::clients::ClientMemory;
+use crate::ready::Readiness;
 use crate::worker::{Inbox, Recovery, ToWorker};
 
 /// How long the admin server waits for a worker's answer.

@@ -32,9 +32,9 @@ pub(crate) use self::definitions::Definitions;
 use crate::admin::Admin;
 use crate::facts::losses::SeenLosses;
 use crate::facts::shortages::Shortages;
+use crate::facts::zones::NodeZones;
 use crate::helpers::task::spawn;
 use crate::worker::{Sought, StreamProgress};
-use crate::facts::zones::NodeZones;
 
 /// A node asks the others for responders this many times at once, and then pauses. So its clients cannot keep the control
 /// threads from their heartbeats.

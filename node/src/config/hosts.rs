@@ -7,9 +7,8 @@ use std::net::IpAddr;
 
 use http::{HeaderMap, Uri, header};
 
+use super::{NodeConfig, Origin};
 use crate::helpers::advertise::split;
-use crate::config::NodeConfig;
-use crate::gateway::Origin;
 use crate::platform::host_name;
 
 /// Domains that public DNS never has. Kubernetes uses the last two for its Services.

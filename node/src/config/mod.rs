@@ -1,6 +1,7 @@
 //! The configuration of a node, and the errors that prevent its start.
 
 pub(crate) mod hosts;
+mod origin;
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,9 +18,10 @@ use broky_ring::member::Copies;
 use broky_shard::{Budget, MemoryTooSmall};
 use thiserror::Error;
 
+pub use self::origin::{Origin, OriginError};
 use crate::access::Access;
-use crate::gateway::Origin;
-use crate::memory::limits::{CORES, MemoryLimit};
+use crate::memory::limits::{MEMORY_BYTES_DEFAULT, MemoryLimit};
+use crate::platform::CORES;
 
 /// The upper limit for a node's default number of workers.
 const WORKERS_MAX: usize = 64;
@@ -135,9 +137,6 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
-    /// The default of `memory_bytes`: 512 MiB.
-    pub const MEMORY_BYTES_DEFAULT: usize = 512 << 20;
-
     /// The least `connection_bytes`: 4 MiB.
     pub const CONNECTION_BYTES_MIN: usize = 4 << 20;
 
@@ -161,7 +160,7 @@ impl NodeConfig {
             peer_listen: SocketAddr::from(([127, 0, 0, 1], 7401)),
             admin_listen: SocketAddr::from(([127, 0, 0, 1], 7402)),
             advertise: None,
-            memory_bytes: Self::MEMORY_BYTES_DEFAULT,
+            memory_bytes: MEMORY_BYTES_DEFAULT,
             connection_bytes: None,
             release_memory: None,
             message_bytes_max: MESSAGE_BYTES_MAX,

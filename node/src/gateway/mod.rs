@@ -31,11 +31,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub(crate) use self::grpc::{StandardServices, serve_lobby};
 use self::http::WebPages;
 pub(crate) use self::http::jobs;
-pub use self::http::{JsonMessage, Origin, OriginError, json_of_job, json_of_message, message_of_json};
+pub use self::http::{JsonMessage, json_of_job, json_of_message, message_of_json};
 use self::mqtt::Proof;
 use self::sniff::{Replayed, Sniffed, sniff};
-use crate::memory::clients::{Charge, Purpose};
 use crate::config::NodeConfig;
+use crate::memory::clients::{Charge, Purpose};
 use crate::threads::deferred_while;
 use crate::worker::{Connection, Gateway, Protocol};
 

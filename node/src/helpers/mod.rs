@@ -6,3 +6,4 @@ pub(crate) mod json_lists;
 pub(crate) mod latency;
 pub(crate) mod ports;
 pub(crate) mod task;
+pub(crate) mod words;

@@ -1,4 +1,4 @@
-//! The limits of the machine and the container for this process: memory, open files, cores.
+//! The limit of memory that the machine or the container sets for this process.
 //!
 //! A container's memory limit is that of its control group (cgroup), version 1 or 2. A cgroup is also bound by the
 //! limits of its ancestors. `ulimit -v` and `-d` limit the memory of a process on any machine. The lowest of these
@@ -9,12 +9,13 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 
 use rustix::process::{Resource, getrlimit};
 
-use crate::config::NodeConfig;
 use crate::platform;
+
+/// The memory for messages of a node that shares its machine, and has no `--memory`.
+pub(crate) const MEMORY_BYTES_DEFAULT: usize = 512 << 20;
 
 /// The memory that this process may use.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -86,7 +87,7 @@ impl MemoryLimit {
     #[must_use]
     pub fn default_for_messages(&self) -> usize {
         let most = self.most_for_messages();
-        if self.own_group.is_some() { most } else { most.min(NodeConfig::MEMORY_BYTES_DEFAULT) }
+        if self.own_group.is_some() { most } else { most.min(MEMORY_BYTES_DEFAULT) }
     }
 
     /// The default of `--connection-memory`: half of the memory beside a full log of `memory_bytes`. Under an own limit, the
@@ -149,10 +150,6 @@ fn full_bytes(memory_bytes: usize) -> u64 {
     let memory = memory_bytes as u64;
     memory.saturating_add(memory / 16).saturating_add(FULL_BYTES)
 }
-
-/// The number of cores that this process may use, by its CPU quota and its affinity mask. It is read once.
-pub(crate) static CORES: LazyLock<usize> =
-    LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
 
 /// The file with the limit of a cgroup of version 2.
 const LIMIT_FILE_2: &str = "memory.max";

@@ -16,6 +16,7 @@ use std::time::Instant;
 use broky_control::host::Listener;
 use broky_control::{Audit, Control, ControlConfig, End, FIRST_BEAT};
 use broky_net::port::{Port, bind};
+use broky_net::tls::NodeTls;
 use broky_ring::level::Level;
 use broky_ring::member::{Addresses, Zone};
 use broky_shard::Shard;
@@ -23,14 +24,14 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::admin::Admin;
 use crate::admin::report::Journal;
-use crate::helpers::advertise::advertised;
 use crate::backlogs::{Definitions, Hub};
-use crate::memory::clients::ClientMemory;
 use crate::config::{NodeConfig, StartError};
 use crate::gateway::{SILENT_BYTES, StandardServices};
-use crate::ready::Readiness;
-use crate::saved::{Saved, others_have_all, save};
+use crate::helpers::advertise::advertised;
+use crate::memory::clients::ClientMemory;
 use crate::node::shell::{Shell, Thread, budget};
+use crate::ready::Readiness;
+use crate::saved::{Saved, others_have_all, prepare_view, save};
 use crate::worker::Inbox;
 
 /// A running node. Drop it to stop the node.
@@ -59,7 +60,7 @@ impl Node {
         Self::begin(config)?.until_started()
     }
 
-    pub(crate) fn until_started(mut self) -> Result<Self, StartError> {
+    fn until_started(mut self) -> Result<Self, StartError> {
         match self.started.take().map(oneshot::Receiver::blocking_recv) {
             Some(Ok(started)) => started.map(|()| self),
             Some(Err(_)) | None => Err(StartError::Stopped),
@@ -84,7 +85,7 @@ impl Node {
         Self::begin_with(config, saved)
     }
 
-    pub(crate) fn begin_with(config: NodeConfig, saved: Option<Saved>) -> Result<Self, StartError> {
+    fn begin_with(config: NodeConfig, saved: Option<Saved>) -> Result<Self, StartError> {
         let system = |what| move |source| StartError::System { what, source };
         let clients = listen(config.listen, "clients (--listen)")?;
         let second_listener = config.mqtt_listen.map(|it| listen(it, "clients (--mqtt-listen)")).transpose()?;
@@ -238,6 +239,18 @@ impl Drop for Node {
     fn drop(&mut self) {
         self.end_threads();
     }
+}
+
+/// Starts a node with the contents of a saved file, on free loopback ports. Only the caller may have certificates of the CA in `tls`.
+///
+/// # Errors
+/// [`StartError::Saved`] when the file is damaged, newer, or cut within its core.
+///
+/// # Panics
+/// When called within a tokio runtime, because a node starts its own runtime.
+pub fn serve_saved_file(path: &Path, tls: NodeTls) -> Result<Node, StartError> {
+    let (config, saved) = prepare_view(path, tls)?;
+    Node::begin_with(config, Some(saved))?.until_started()
 }
 
 /// Binds a listener to `address`. An error names the `purpose` of the listener.

@@ -18,18 +18,19 @@ use futures_util::future::{FutureExt as _, join_all};
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::node::accept::keep_accepting;
 use crate::access;
+use crate::access::certificate::keep_fresh;
 use crate::admin::{self, Admin};
 use crate::backlogs::{self, Errand, Hub};
-use crate::access::certificate::keep_fresh;
-use crate::memory::clients::ClientMemory;
 use crate::config::{NodeConfig, StartError};
 use crate::gateway::{ClientPort, StandardServices, serve_lobby};
-use crate::memory::limits::{CORES, MemoryLimit};
-use crate::memory::process::{Guard, note_transfer};
-use crate::saved::{Saved, keep_reporting, keep_room};
 use crate::helpers::task::{AbortOnDrop, spawn};
+use crate::memory::clients::ClientMemory;
+use crate::memory::limits::MemoryLimit;
+use crate::memory::process::{Guard, note_transfer};
+use crate::node::accept::keep_accepting;
+use crate::platform::CORES;
+use crate::saved::{Saved, keep_reporting, keep_room};
 use crate::threads::Running;
 use crate::worker::{Ended, FromWorker, InTransit, Inbox, SharedLinks, Start, ToWorker, WorkerConfig};
 

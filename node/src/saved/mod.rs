@@ -1,6 +1,6 @@
 //! Carries the copies of a node over a planned stop, in one file of its data directory.
 //!
-//! - `file` has the layout, and checks and reads a file.
+//! - `file` has the layout, and checks and reads a file. It shares its frame with backups: `checked_file`.
 //! - `stop` writes the file.
 //! - `start` loads it. The cluster decides which copies count: see [`broky_ring::saved`].
 //! - `kept` has the files that no start loads any more.
@@ -24,10 +24,12 @@ use std::io;
 use std::path::Path;
 
 pub(crate) use self::kept::{keep_reporting, keep_room};
+pub use self::outlook::{Save, SavedFile};
 pub(crate) use self::outlook::{foresee, offered_files};
 pub(crate) use self::start::Saved;
 pub(crate) use self::stop::{others_have_all, save};
-pub use self::view::{is_saved_file, serve_saved_file};
+pub use self::view::is_saved_file;
+pub(crate) use self::view::prepare_view;
 
 /// The file that the next start loads.
 const FILE: &str = "saved.bin";

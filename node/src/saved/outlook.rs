@@ -6,15 +6,53 @@ use std::time::Duration;
 use broky_ring::disk::{Size, make_room};
 use broky_ring::map::ClusterMap;
 use rustix::fs::Access;
+use serde::{Deserialize, Serialize};
 
 use super::file::Header;
 use super::kept::{Kept, restore_command};
 use super::{FILE, free_bytes};
-use crate::admin::json::{Save, SavedFile};
 use crate::worker::now_unix_ns;
 
 /// The status lists at most this many kept files of a node.
 const FILES_MAX: usize = 8;
+
+/// The data that a node would save if it stopped now.
+#[derive(Clone, Default, Serialize, Deserialize, Debug)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Save {
+    /// The name of the node.
+    pub node: String,
+    /// `all`, `core` or `nothing`. With `core`, the node keeps its values and jobs, but not its oldest messages.
+    pub keeps: String,
+    /// The same in words, with the cause.
+    pub summary: String,
+    /// The estimated size of the whole file.
+    pub needed_bytes: u64,
+    /// Whether the save needs the room of a file that the status offers. Restore or copy that file before the stop.
+    pub displaces_file: bool,
+}
+
+impl Save {
+    pub(crate) const ALL: &str = "all";
+    pub(crate) const CORE: &str = "core";
+    pub(crate) const NOTHING: &str = "nothing";
+}
+
+/// A file of a planned stop.
+#[derive(Clone, Default, Serialize, Deserialize, Debug)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct SavedFile {
+    /// The name of the node that has the file.
+    pub node: String,
+    /// The time since the stop.
+    pub age_seconds: u64,
+    /// Whether the node has yet to join its cluster. It then renames the file, and loads the copies that count.
+    pub is_pending: bool,
+    /// The command that adds the file's values and jobs to a cluster. Run it on the node's machine.
+    pub command: String,
+}
 
 /// The result of a save of this size by the node `name`, if the node stopped now.
 pub(crate) fn foresee(name: &str, directory: &Path, map: &ClusterMap, size: Size) -> Save {

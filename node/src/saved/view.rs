@@ -19,7 +19,6 @@ use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use super::file::{SavedFile, has_magic};
 use super::start::Saved;
 use crate::config::{NodeConfig, StartError};
-use crate::node::Node;
 
 /// Whether a regular file begins as the files of `--save-on-stop` do.
 #[must_use]
@@ -27,18 +26,12 @@ pub fn is_saved_file(path: &Path) -> bool {
     path.is_file() && has_magic(path)
 }
 
-/// Starts a node with the contents of a saved file, on free loopback ports. Only the caller may have certificates of the CA in `tls`.
-///
-/// # Errors
-/// [`StartError::Saved`] when the file is damaged, newer, or cut within its core.
-///
-/// # Panics
-/// When called within a tokio runtime, because a node starts its own runtime.
-pub fn serve_saved_file(path: &Path, tls: NodeTls) -> Result<Node, StartError> {
+/// The settings and the copies of a node that serves a file.
+pub(crate) fn prepare_view(path: &Path, tls: NodeTls) -> Result<(NodeConfig, Saved), StartError> {
     let failed = |source| StartError::Saved { path: path.to_owned(), source };
     let file = SavedFile::check(path).map_err(failed)?;
     let config = config_for(&file, tls).ok_or_else(|| failed(io::Error::other("its header is invalid")))?;
-    Node::begin_with(config, Some(Saved::view(file)))?.until_started()
+    Ok((config, Saved::view(file)))
 }
 
 fn config_for(file: &SavedFile, tls: NodeTls) -> Option<NodeConfig> {

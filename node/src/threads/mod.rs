@@ -40,8 +40,7 @@ pub(crate) use self::tasks::enter_worker;
 pub(crate) use self::tasks::{OwnedTask, SameRun, Task, defer, is_last_ready, spawn, task_time, turns};
 pub(crate) use self::turns::{Bulk, TURN_TIME, Turns, deferred_while, give_way};
 pub(crate) use self::writes::{Urgency, flush_soon};
-use crate::memory::limits::CORES;
-use crate::platform::cores_without_quota;
+use crate::platform::{CORES, cores_without_quota};
 
 /// A thread adds its work to that of the node at most this often.
 const REPORT_INTERVAL: Duration = Duration::from_millis(2);

@@ -22,8 +22,8 @@ use super::request_bytes::RequestBytes;
 use super::service::Service;
 use super::{OnDrop, Session, StopWatch, Worker, WorkerConfig};
 use crate::access::{Access, Credential, User};
-use crate::memory::clients::{Charge, ClientMemory, Purpose};
 use crate::facts::shortages::Cause;
+use crate::memory::clients::{Charge, ClientMemory, Purpose};
 use crate::threads::{Flag, Task, give_way, spawn};
 
 /// How often a worker checks whether the node has reloaded the access file.

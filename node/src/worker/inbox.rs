@@ -29,6 +29,7 @@ use super::{
     Worker,
 };
 use crate::helpers::latency::Timings;
+use crate::helpers::words::shutting_down;
 use crate::threads::{Turns, give_way, mailbox, spawn, turns};
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
@@ -278,7 +279,7 @@ impl Worker {
                 ToWorker::Map(map) => self.take_map(map),
                 ToWorker::CutOff(reach) => self.note_cut_off(reach),
                 // A dropped call would end with OK, and its member would not join again.
-                ToWorker::Member(call) => call.responses.end(super::shutting_down()),
+                ToWorker::Member(call) => call.responses.end(shutting_down()),
                 _ => {}
             }
         }

@@ -73,7 +73,7 @@ pub(crate) use recovery::{Recovered, Recovery};
 pub(crate) use request_bytes::InTransit;
 pub(crate) use responders::{Sought, common_prefix};
 pub(crate) use search::Search;
-pub(crate) use service::{StopWatch, shutting_down};
+pub(crate) use service::StopWatch;
 pub(crate) use session::{
     Arrival, CallEnd, Held, Leave, Membership, MqttCall, PushCall, PushTurn, Session, SubscribeCall,
 };

@@ -26,9 +26,9 @@ use super::bulk::{Intake, SmallTraffic};
 use super::request_bytes::RequestBytes;
 use super::{Gauge, Held, ToWorker, Worker, WorkerConfig, now_unix_ns, take_each};
 use crate::access::User;
+use crate::facts::shortages::Cause;
 use crate::helpers::latency::Timer;
 use crate::memory::process::Reservation;
-use crate::facts::shortages::Cause;
 use crate::threads::Cell;
 
 /// A request with messages that have no outcome yet.

@@ -22,12 +22,8 @@ use broky_ring::reach::Reach;
 use slab::Slab;
 
 use super::Worker;
+use crate::helpers::words::shutting_down;
 use crate::threads::Flag;
-
-/// The refusal that ends a call because the node stops.
-pub(crate) fn shutting_down() -> Refusal {
-    Refusal::new(ErrorCode::ShuttingDown, "the node is shutting down")
-}
 
 /// The refusal that ends a call because the node is cut off.
 pub(super) fn cut_off() -> Refusal {

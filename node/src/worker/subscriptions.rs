@@ -10,7 +10,8 @@ use broky_proto::v1::{Open, Progress};
 use broky_shard::ReaderId;
 use bytes::Bytes;
 
-use super::{ConnectionId, Worker, shutting_down};
+use super::{ConnectionId, Worker};
+use crate::helpers::words::shutting_down;
 use crate::threads::defer;
 
 /// The next frame of a subscription, or the error that ends it. `None` after the last frame.

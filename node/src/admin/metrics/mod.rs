@@ -20,10 +20,10 @@ use super::Admin;
 use super::json::{Latency, Storage};
 use super::report::mqtt::mqtt_stats;
 use crate::admin::json::GroupReport;
-use crate::helpers::latency::Latencies;
 use crate::facts::log::dropped_log_lines;
-use crate::platform;
+use crate::helpers::latency::Latencies;
 use crate::memory::process::Guard;
+use crate::platform;
 use crate::worker::{Lag, Recovered, Recovery, WorkerStats};
 
 /// All metrics of this node, in Prometheus' text format. `groups` are the consumer groups that it coordinates.

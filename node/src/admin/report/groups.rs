@@ -15,7 +15,8 @@ use tokio::sync::oneshot;
 use super::{ANSWER_WITHIN, Question, gather};
 use crate::admin::json::{Groups, OnNode};
 use crate::admin::{Admin, ask};
-use crate::worker::{ToWorker, shutting_down};
+use crate::helpers::words::shutting_down;
+use crate::worker::ToWorker;
 
 /// One node's answer to [`Question::Starts`].
 #[derive(Serialize, Deserialize, Debug)]

@@ -12,6 +12,7 @@ use broky_ring::map::{ClusterMap, Liveness, VBucket};
 use super::recovery::last_loss;
 use super::shortages::add_sentence;
 use crate::admin::json::Outlook;
+use crate::helpers::words::list;
 use crate::worker::{Recovered, Recovery};
 
 type Names = BTreeSet<String>;
@@ -273,15 +274,6 @@ fn last_copies(vbucket: &VBucket, is_alive: impl Fn(&NodeId) -> bool) -> Vec<Nod
 /// The nodes whose process has all committed messages of the vbucket.
 fn holders(vbucket: &VBucket) -> Vec<NodeId> {
     vbucket.isr.iter().chain(&vbucket.eligible).map(|member| member.node).collect()
-}
-
-/// For example `a, b and c`.
-pub(crate) fn list<'a>(names: impl IntoIterator<Item = &'a String>, conjunction: &str) -> String {
-    let names: Vec<&str> = names.into_iter().map(String::as_str).collect();
-    match names.as_slice() {
-        [] | [_] => names.concat(),
-        [first @ .., last] => format!("{} {conjunction} {last}", first.join(", ")),
-    }
 }
 
 #[cfg(test)]

@@ -13,10 +13,11 @@ use broky_ring::map::{Liveness, Node};
 use serde::{Deserialize, Serialize};
 
 use super::Question;
-use super::outlook::{NOTHING_TO_DO, list};
+use super::outlook::NOTHING_TO_DO;
 use super::shortages::add_sentence;
 use crate::admin::Admin;
 use crate::admin::json::{Outlook, Save, SavedFile};
+use crate::helpers::words::list;
 use crate::saved::{foresee, offered_files};
 use crate::worker::ToWorker;
 

@@ -11,10 +11,11 @@ use broky_ring::map::{ClusterMap, Node};
 use broky_shard::ShardStats;
 use serde::{Deserialize, Serialize};
 
-use super::outlook::{NOTHING_LOST, NOTHING_TO_DO, list};
+use super::outlook::{NOTHING_LOST, NOTHING_TO_DO};
 use crate::admin::Admin;
 use crate::admin::json::{Outlook, Shortage};
 use crate::facts::shortages::{Cause, Effect, LOST_NAMES_MAX, NAMES_MAX, QUEUE_LOST, Sign};
+use crate::helpers::words::list;
 use crate::worker::{Counts, ToWorker};
 
 /// How long the status mentions an eviction.

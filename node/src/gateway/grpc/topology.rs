@@ -14,7 +14,8 @@ use http::Request;
 use tokio::sync::watch;
 
 use super::read::Messages;
-use crate::worker::{CallEnd, Leave, Session, shutting_down};
+use crate::helpers::words::shutting_down;
+use crate::worker::{CallEnd, Leave, Session};
 
 /// A cut-off node ends a new call after this time. An old map only costs a client some forwarding.
 const CUT_OFF_QUIET: Duration = Duration::from_secs(5);

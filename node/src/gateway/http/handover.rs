@@ -18,8 +18,8 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::task::unconstrained;
 
 use super::HttpBody;
-use crate::memory::clients::{Charge, Purpose};
 use crate::gateway::sniff::Replayed;
+use crate::memory::clients::{Charge, Purpose};
 use crate::threads::Cell;
 use crate::worker::Connection;
 

@@ -42,7 +42,6 @@ pub use self::jobs::json_of_job;
 pub use self::json::json_of_message;
 pub use self::lines::{JsonMessage, message_of_json};
 pub(crate) use self::pages::WebPages;
-pub use self::pages::{Origin, OriginError};
 use self::query::Query;
 use self::read::RequestBody;
 use crate::worker::Connection;

@@ -6,54 +6,15 @@
 //!
 //! Source: <https://fetch.spec.whatwg.org/#http-cors-protocol>.
 
-use std::str::FromStr;
-
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
 use http::request::Parts;
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, header};
-use thiserror::Error;
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 
 use super::answer::{Failure, HttpBody};
-use crate::helpers::advertise::split;
-use crate::config::NodeConfig;
 use crate::config::hosts::{OwnHosts, host_of};
-
-/// The origin of web pages, such as `https://shop.example`, in the form that browsers send. `*` stands for all origins.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Origin(String);
-
-/// A text is no origin. Correct it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
-#[error("an origin is a scheme and a host without a path, such as https://shop.example or http://localhost:8000, or *")]
-pub struct OriginError;
-
-impl FromStr for Origin {
-    type Err = OriginError;
-
-    fn from_str(text: &str) -> Result<Self, OriginError> {
-        let text = text.trim().to_ascii_lowercase();
-        if text == "*" {
-            return Ok(Self(text));
-        }
-        let uri = Uri::from_str(&text).map_err(|_| OriginError)?;
-        let (Some(scheme), Some(authority)) = (uri.scheme_str(), uri.authority()) else { return Err(OriginError) };
-        if uri.path() != "/" || uri.query().is_some() || authority.as_str().contains(['*', '@']) {
-            return Err(OriginError);
-        }
-        match (scheme, authority.port_u16()) {
-            ("http", Some(80)) | ("https", Some(443)) => Ok(Self(format!("{scheme}://{}", authority.host()))),
-            _ => Ok(Self(format!("{scheme}://{authority}"))),
-        }
-    }
-}
-
-impl Origin {
-    /// The host without its port. `None` for `*`.
-    pub(crate) fn host(&self) -> Option<&str> {
-        Some(split(self.0.split_once("://")?.1).0)
-    }
-}
+use crate::config::{NodeConfig, Origin};
+use crate::helpers::advertise::split;
 
 /// The web pages that may use a node.
 pub(crate) struct WebPages {
@@ -118,7 +79,7 @@ impl WebPages {
     }
 
     fn is_listed(&self, origin: &str) -> bool {
-        self.origins.iter().any(|Origin(allowed)| allowed == origin)
+        self.origins.iter().any(|allowed| allowed.as_str() == origin)
     }
 }
 
@@ -134,27 +95,4 @@ pub(super) fn preflight() -> Response<HttpBody> {
         (header::ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("7200")),
     ]);
     response
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn origin_gets_the_form_that_browsers_send() {
-        for (text, sent) in [
-            ("https://Shop.example/", "https://shop.example"),
-            (" https://shop.example:443", "https://shop.example"),
-            ("http://[::1]:8000", "http://[::1]:8000"),
-        ] {
-            assert_eq!(text.parse(), Ok(Origin(sent.to_owned())));
-        }
-    }
-
-    #[test]
-    fn text_that_no_browser_sends_is_no_origin() {
-        for text in ["shop.example", "null", "https://*.example", "https://a.example/app", "https://a@b", ""] {
-            assert_eq!(text.parse::<Origin>(), Err(OriginError), "{text}");
-        }
-    }
 }

@@ -16,9 +16,9 @@ use super::answer::{Failure, HttpBody, JSON};
 use super::events::open_of;
 use super::json::Json;
 use super::query::Query;
-use crate::memory::clients::Charge;
 use crate::gateway::deliveries::{Deliveries, Item};
 use crate::gateway::value::{IDLE_HEARTBEATS_MAX, NO_VALUE, read_value, unavailable};
+use crate::memory::clients::Charge;
 use crate::worker::Session;
 
 /// The memory of a sent key, and the number of keys that the charge of the call covers.

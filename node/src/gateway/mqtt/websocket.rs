@@ -10,8 +10,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tungstenite::protocol::{Role, WebSocketConfig, WebSocketContext};
 use tungstenite::{Error, Message};
 
-use crate::memory::clients::{Charge, Purpose};
 use crate::gateway::sniff::Replayed;
+use crate::memory::clients::{Charge, Purpose};
 use crate::worker::Connection;
 
 /// The buffers of tungstenite never shrink, so the node reads and writes in small steps.

@@ -31,10 +31,10 @@ use tokio::sync::{Notify, watch};
 pub(crate) use self::intake::{Intake, Passes};
 use self::marks::{Marks, unused_floor_bytes};
 use crate::backlogs::Hub;
+use crate::facts::shortages::Cause;
 use crate::memory::clients::ClientMemory;
 use crate::memory::limits::{MemoryLimit, process_limit_bytes};
 use crate::platform::anonymous_bytes;
-use crate::facts::shortages::Cause;
 
 /// Each read or write counts as this many more bytes, because a small request also allocates.
 const TRANSFER_BYTES: usize = 1 << 10;

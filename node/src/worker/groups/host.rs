@@ -9,10 +9,10 @@ use broky_records::ShardView;
 use broky_ring::level::Level;
 
 use crate::backlogs::Hub;
+use crate::facts::zones::is_old_zone;
 use crate::worker::now_unix_ns;
 use crate::worker::peer::peers::Peers;
 use crate::worker::service::Service;
-use crate::facts::zones::is_old_zone;
 
 pub(super) struct WorkerHost<'a> {
     pub(super) shard: &'a MappedShard<'a>,

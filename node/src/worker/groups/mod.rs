@@ -32,7 +32,8 @@ use tokio::sync::{Notify, oneshot};
 use self::actions::Call;
 use self::host::WorkerHost;
 use super::records::RecordsDriver;
-use super::{Worker, WorkerConfig, now_unix_ns, shutting_down};
+use super::{Worker, WorkerConfig, now_unix_ns};
+use crate::helpers::words::shutting_down;
 use crate::memory::process::Reservation;
 use crate::threads::{Cell, spawn};
 

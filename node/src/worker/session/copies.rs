@@ -11,8 +11,9 @@ use tokio::sync::oneshot;
 
 use super::Session;
 use crate::access::User;
+use crate::helpers::words::shutting_down;
 use crate::threads::give_way;
-use crate::worker::{Inbox, ToWorker, Worker, shutting_down};
+use crate::worker::{Inbox, ToWorker, Worker};
 
 /// A shard reads a small page in each step. A response joins pages up to this size, to save round trips: 1 MiB.
 const RESPONSE_BYTES: usize = 1 << 20;

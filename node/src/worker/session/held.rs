@@ -10,9 +10,9 @@ use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
 
 use super::Session;
+use crate::facts::shortages::Cause;
 use crate::memory::clients::Charge;
 use crate::memory::process::Reservation;
-use crate::facts::shortages::Cause;
 use crate::worker::Worker;
 use crate::worker::request_bytes::RequestBytes;
 

@@ -20,9 +20,9 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::message;
-use crate::memory::clients::Charge;
 use crate::gateway::deliveries::{Deliveries, Item};
 use crate::gateway::position::{IdError, Position, SUFFIX_CHANGES_MAX, suffix_of, trimmed};
+use crate::memory::clients::Charge;
 use crate::worker::Session;
 
 /// A batch takes no further message at this size.
