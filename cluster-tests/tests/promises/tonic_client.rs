@@ -65,7 +65,7 @@ async fn each_node_serves_every_call() {
         let calls = Calls::default();
         let broker = &mut BrokerClient::with_interceptor(endpoint.connect().await.unwrap(), calls.clone());
         let keys = in_time("Topology", keys_of_all_leaders(broker, &nodes)).await;
-        in_time("Upgraded", check_upgraded(broker)).await;
+        in_time("Upgraded", broker.upgraded(UpgradedRequest {})).await.unwrap();
         in_time("Push", check_push(broker, &keys)).await;
         in_time("PushStream", check_push_stream(broker, &keys, node.address().port().into())).await;
         in_time("Consume", check_consume(broker, &keys)).await;
@@ -97,12 +97,6 @@ async fn keys_of_all_leaders(broker: &mut Broker, nodes: &[TestNode]) -> Vec<Str
     assert_eq!(listed, NAMES.into_iter().zip(nodes.iter().map(|node| node.address().to_string())).collect());
     let key_of = |leader| (0..).map(|n| format!("key.{n}")).find(|key| map.leaders[vbucket(key) as usize] == leader);
     (1..=3).map(|leader| key_of(leader).unwrap()).collect()
-}
-
-async fn check_upgraded(broker: &mut Broker) {
-    // The call is NOT_READY until the node has heard the versions of the others.
-    let call = async || broker.upgraded(UpgradedRequest {}).await;
-    until("the node knows all versions", call, is_served).await.unwrap();
 }
 
 /// A subscriber gets each message at the position that the push has reported.

@@ -64,8 +64,8 @@ pub use catalog::{Catalog, Definition, RecordsVBucket};
 pub use clock::{Clock, Elapsed, Pause};
 pub use coordinator::{
     Action, CallId, Coordinator, Deletion, Ends, First, GroupOffsets, GroupReport, Host, MemberReport, NO_SUCH_GROUP,
-    Note, Patterns, Remains, Settings, Starts, Step, Ticket, UPGRADED_WAIT, Weighed, farewell, group_name,
-    has_stored_reader, not_upgraded, stored_definitions, stored_gates, vbucket_of,
+    Note, Patterns, Remains, Settings, Starts, Step, Ticket, Weighed, farewell, group_name, has_stored_reader,
+    stored_definitions, stored_gates, vbucket_of,
 };
 pub use failure::Failure;
 pub use group::{Glance, Group, Seek, UpdateError};
@@ -80,12 +80,9 @@ pub use options::{
 };
 pub use outbox::{Assignment, DeadLetter, DeadReason, Outbox};
 pub use progress::{CHUNK_PREFIX, CURSORS_WAIT, STATES_PREFIX, STORE_INTERVAL, SavedMessage, saved_messages};
-pub use record::{
-    BacklogRecord, Gap, Mark, Progress, RecordError, Roster, TABLE_VERSION, Timeline, UNSETTLED_MAX, UnsettledRun,
-};
+pub use record::{BacklogRecord, Gap, Mark, Progress, RecordError, Roster, Timeline, UNSETTLED_MAX, UnsettledRun};
 pub use rounds::{
-    Answer, Demands, Gate, Grant, GroupShare, LEASE, Leases, Round, RoundNumber, Sent, ShareRoom, StoredGates, Support,
-    Versions,
+    Answer, Demands, Gate, Grant, GroupShare, LEASE, Leases, Round, RoundNumber, Sent, ShareRoom, StoredGates,
 };
 pub use schedule::{ZoneRules, Zones};
 pub use stats::Stats;

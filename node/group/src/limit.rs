@@ -52,8 +52,6 @@ pub struct Room {
     pub outstanding_bytes: usize,
     /// When this many messages are unsaved, the group saves them at once. At most [`MESSAGES_HELD_MAX`].
     pub unsaved_messages: usize,
-    /// Whether all nodes can read saved messages. If not, the group saves and drops nothing, and pauses at its limits.
-    pub may_save: bool,
     /// A timeout or a flush handles about this many due, expired or inherited jobs. If more remain, the next timeout is due at
     /// once. At least 1; unlimited by default.
     pub step_jobs: usize,
@@ -114,7 +112,6 @@ impl Default for Room {
             restore_bytes: 0,
             outstanding_bytes,
             unsaved_messages: MESSAGES_HELD_MAX,
-            may_save: true,
             step_jobs: usize::MAX,
         }
     }
@@ -147,13 +144,9 @@ impl Limit {
         in_flight.bytes < self.room.outstanding_bytes && in_flight.cost() < self.bytes_max(options).max(1)
     }
 
-    pub(crate) fn may_save(&self) -> bool {
-        self.room.may_save
-    }
-
     /// Whether the next batch of records must save jobs.
     pub(crate) fn must_save(&self, jobs: &Jobs) -> bool {
-        self.room.may_save && (self.has_too_many_unsaved(jobs) || jobs.next_to_save(false).is_some())
+        self.has_too_many_unsaved(jobs) || jobs.next_to_save(false).is_some()
     }
 
     /// Whether the unsaved jobs have reached their limits. The coordinator then reads no more until it has saved some.
@@ -248,7 +241,7 @@ impl Limit {
         }
         let bytes = std::mem::take(&mut self.excess_bytes);
         let is_short = self.room.is_short;
-        (self.room.may_save && bytes > 0).then_some(Excess { bytes, scheduled_bytes, scheduled_arrivals, is_short })
+        (bytes > 0).then_some(Excess { bytes, scheduled_bytes, scheduled_arrivals, is_short })
     }
 
     /// The bytes of enqueued jobs for which the backlog has room. Schedules have a margin beyond the limit.
@@ -285,7 +278,7 @@ impl Limit {
         let limit = self.bytes_max(options);
         let has_margin = options.when_full == WhenFull::DropOldest || self.excess_bytes < limit / 2 + MARGIN_BYTES;
         let may_pass = || self.is_clogged(jobs, options) && jobs.backlog_bytes() < with_margin(limit);
-        jobs.backlog_bytes() >= limit && (self.history_bytes > 0 && !may_pass() || !self.room.may_save || !has_margin)
+        jobs.backlog_bytes() >= limit && (self.history_bytes > 0 && !may_pass() || !has_margin)
     }
 
     /// Whether a group that may drop jobs reads history, and has none that a member could take.

@@ -388,11 +388,6 @@ impl Options {
             .chain(self.idle.map(|idle| ("idle_ms", idle.as_millis().to_string())))
     }
 
-    /// Whether broky 0.3 would refuse these options.
-    pub(crate) fn needs_jobs(&self) -> bool {
-        self.has_own_backoff() || self.idle.is_some() || self.max_attempts > 0 && self.dead_letter_key.is_empty()
-    }
-
     /// Whether the rate is 0.
     pub(crate) fn is_paused(&self) -> bool {
         self.rate == Some(Rate(0))
@@ -540,6 +535,11 @@ impl Stated {
     #[must_use]
     pub fn reading(self, patterns: Vec<Bytes>, key_partitions: Vec<Bytes>) -> Self {
         Self { patterns, key_partitions, ..self }
+    }
+
+    /// The stated patterns and key_partitions, without the options.
+    pub(crate) fn interest(&self) -> Self {
+        Self::default().reading(self.patterns.clone(), self.key_partitions.clone())
     }
 
     /// The stated `idle_ms`.

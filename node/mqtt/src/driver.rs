@@ -66,8 +66,6 @@ pub trait Node {
 
 /// The facts of a whole node and its cluster.
 pub trait Cluster {
-    /// Whether all nodes know stored bodies. It never becomes false again while the process lives.
-    fn knows_bodies(&self) -> bool;
     /// The figures under `$SYS/broker/`.
     fn figures(&self) -> Figures;
     /// How long ago a reload has removed a user. The id is the [subject](User::subject), if the user has one.

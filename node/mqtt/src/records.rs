@@ -45,7 +45,7 @@ pub(crate) struct Number(pub(crate) u64);
 pub(crate) enum Kind {
     /// [`Queued`] messages. The record has the number of the first one.
     Message,
-    /// The same with [`Stub`]s. Broky 0.4 does not know this kind, nor `Body` and `Rights`.
+    /// The same with [`Stub`]s.
     Stubs,
     /// A [`BodyId`], and the bytes of its message.
     Body,

@@ -27,9 +27,6 @@ enum SetError {
     /// Retry when the node has joined a cluster.
     #[error("this node is in no cluster yet")]
     NoCluster,
-    /// Subscribers at a node of version 0.2.0 can miss messages when a copy moves away. Retry after the upgrade.
-    #[error("a living node has an older version, or does not answer; upgrade all nodes first")]
-    NotUpgraded,
     /// Retry when the replicas are in sync, or with a lower `min_isr`.
     #[error(
         "{vbuckets} vbuckets would reject pushes, because fewer than {min_isr} of their replicas are in sync; \
@@ -54,9 +51,7 @@ impl SetError {
     fn status(&self) -> StatusCode {
         match self {
             Self::Query | Self::Replicas(_) | Self::MinIsr(_) => StatusCode::BAD_REQUEST,
-            Self::NotUpgraded | Self::Frozen { .. } | Self::NoRoom { .. } | Self::NoShare { .. } => {
-                StatusCode::CONFLICT
-            }
+            Self::Frozen { .. } | Self::NoRoom { .. } | Self::NoShare { .. } => StatusCode::CONFLICT,
             Self::NoCluster | Self::Propose(ProposeError::NoLeader) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Propose(ProposeError::Unknown) => StatusCode::GATEWAY_TIMEOUT,
         }
@@ -75,9 +70,6 @@ pub(super) async fn set(admin: Arc<Admin>, Call { query, .. }: Call) -> Answer {
 async fn change(admin: &Arc<Admin>, query: &str) -> Result<Copies, SetError> {
     admin.control.me().ok_or(SetError::NoCluster)?;
     let copies = parse(query, admin.control.map().borrow().copies())?;
-    if !admin.hub.await_upgraded().await {
-        return Err(SetError::NotUpgraded);
-    }
     check_room(admin, copies).await?;
     // A replica can still fall out of sync before the command applies. That has the same effect as a moment later.
     let vbuckets = admin.control.map().borrow().frozen_by(copies);

@@ -26,8 +26,6 @@ impl Admin {
         let limits = self.ask_workers(ToWorker::LimitsInShares).await?;
         answer.shares = shares;
         answer.limits_in_shares = limits.into_iter().flatten().collect();
-        answer.knows_jobs = self.hub.knows_jobs() == broky_group::Support::All;
-        answer.knows_queues = self.hub.knows_queues() == broky_group::Support::All;
         Some(answer)
     }
 }

@@ -1,10 +1,9 @@
 //! The part of consumer groups that concerns the whole node, or other nodes. It runs on the control thread.
 //!
-//! A group's coordinator is a worker, and owns the backlog. But three things are beyond a worker:
+//! A group's coordinator is a worker, and owns the backlog. But two things are beyond a worker:
 //!
 //! - Each leader must reject pushes for a full group, and each replica must have room for the group's records. [`rounds`]
 //!   carries the groups' [`Demands`] to the other nodes, which keep [`gates`]. Those pin the group's messages up to its [`floors`].
-//! - A group may save messages only when all nodes can read them. An answer in a round proves that.
 //! - The [`definitions`] of groups survive in the data directory.
 //!
 //! Workers and the control thread share the [`Hub`]. No message of a client passes through it.
@@ -18,9 +17,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use broky_group::{Demands, Leases, Starts, Support, UPGRADED_WAIT, Versions};
+use broky_group::{Demands, Leases, Starts};
 use broky_host::group::SharedGate;
-use broky_proto::error::Refusal;
 use broky_proto::id::{Member, NodeId};
 use broky_proto::time::Timestamp;
 use broky_ring::calm::Calm;
@@ -46,7 +44,6 @@ const FORWARD_PAUSE: Duration = Duration::from_millis(32);
 
 /// The state that the coordinators of a node share with its control thread.
 pub(crate) struct Hub {
-    versions: watch::Sender<Versions>,
     /// Changes whenever a round is due. False until the workers start.
     is_wanted: watch::Sender<bool>,
     demands: Mutex<Demands>,
@@ -79,7 +76,6 @@ impl Hub {
     pub(crate) fn new(definitions: Definitions) -> (Arc<Self>, mpsc::UnboundedReceiver<Errand>) {
         let (errands, queue) = mpsc::unbounded_channel();
         let hub = Self {
-            versions: watch::Sender::default(),
             is_wanted: watch::Sender::new(false),
             demands: Mutex::default(),
             leases: Mutex::default(),
@@ -97,47 +93,13 @@ impl Hub {
         (Arc::new(hub), queue)
     }
 
-    /// Call this before the workers start. A node saves its copies only in an upgraded cluster, so `has_saved` proves that.
+    /// Call this before the workers start.
     pub(crate) fn note_start(&self, map: &ClusterMap, has_saved: bool) {
         self.demands().set_living(&map.nodes().filter_map(|(node, _)| map.alive(node)).collect::<Vec<_>>());
-        if has_saved || map.nodes().count() == 1 {
-            self.versions.send_modify(|versions| versions.jobs = Support::All);
-        }
-        if map.nodes().count() == 1 {
-            self.versions.send_modify(|versions| versions.queues = Support::All);
-        }
         // After a restart of all nodes, none has seen the death of another one.
         if has_saved || map.vbuckets().any(|(_, vbucket)| vbucket.lineage > first_lineage(map.cluster())) {
             lock(&self.calm).disturb(self.now());
         }
-    }
-
-    /// Replaces the rounds, which a worker without a control plane lacks.
-    #[cfg(test)]
-    pub(crate) fn assume_upgraded(&self) {
-        self.versions.send_replace(Versions::ALL);
-    }
-
-    /// Whether all living nodes know backlogs.
-    pub(crate) fn is_upgraded(&self) -> bool {
-        self.versions.borrow().knows_backlogs
-    }
-
-    pub(crate) fn knows_jobs(&self) -> Support {
-        self.versions.borrow().jobs
-    }
-
-    pub(crate) fn knows_queues(&self) -> Support {
-        self.versions.borrow().queues
-    }
-
-    /// Checks [`Hub::knows_jobs`], and gives the other nodes some time to answer.
-    pub(crate) async fn await_jobs(&self) -> Result<(), Refusal> {
-        if self.knows_jobs() == Support::Unknown {
-            let mut known = self.versions.subscribe();
-            let _ = tokio::time::timeout(UPGRADED_WAIT, known.wait_for(|it| it.jobs != Support::Unknown)).await;
-        }
-        self.knows_jobs().check()
     }
 
     /// Whether no node has had a responder since a request has begun.
@@ -167,16 +129,6 @@ impl Hub {
     /// See [`Calm::covers_all`].
     pub(crate) fn covers_all(&self, asked: &[Member]) -> bool {
         lock(&self.calm).covers_all(self.now(), asked)
-    }
-
-    pub(crate) fn knows_tables(&self) -> bool {
-        self.versions.borrow().knows_tables
-    }
-
-    /// Like [`Hub::is_upgraded`], but gives the other nodes some time to answer.
-    pub(crate) async fn await_upgraded(&self) -> bool {
-        let mut known = self.versions.subscribe();
-        self.is_upgraded() || tokio::time::timeout(UPGRADED_WAIT, known.wait_for(|it| it.knows_backlogs)).await.is_ok()
     }
 
     pub(crate) fn demands(&self) -> MutexGuard<'_, Demands> {

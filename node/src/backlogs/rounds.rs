@@ -1,16 +1,15 @@
 //! Sends the demands of this node's groups to each living node, this one included.
 //!
 //! Each node has a task of its own, so a silent node delays no other one. A node whose groups keep up, and do not reject,
-//! sends one round to each node, to learn its version and its memory. After that it sends nothing.
+//! sends one round to each node, to learn its memory. After that it sends nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broky_group::{Answer, Sent, Versions};
+use broky_group::Sent;
 use broky_host::group::holds_copy;
 use broky_proto::id::Member;
-use broky_ring::level::Level;
 use tokio::sync::mpsc;
 
 use crate::admin::Admin;
@@ -27,42 +26,31 @@ const RENEWAL: Duration = Duration::from_secs(2);
 /// The longest pause after a round without an answer.
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// Keeps one task for each living node, and notices when all of them have answered. Never returns.
+/// Keeps one task for each living node, and reports the smallest memory of these nodes. Never returns.
 pub(super) async fn keep_exchanging(admin: &Arc<Admin>) {
     // The wait cannot fail, because the hub has the sender.
     let _ = admin.hub.is_wanted.subscribe().wait_for(|is_wanted| *is_wanted).await;
-    // Each task passes on the first answer of its member.
+    // Each task passes on the memory in the first answer of its member.
     let (answered, mut answers) = mpsc::unbounded_channel();
-    let (mut maps, mut tasks) = (admin.control.map(), BTreeMap::<Member, (AbortOnDrop, Option<Answer>)>::new());
-    let mut of_dead = BTreeMap::new();
+    let mut maps = admin.control.map();
+    let mut tasks = BTreeMap::<Member, (AbortOnDrop, Option<usize>)>::new();
     loop {
         let map = maps.borrow_and_update().clone();
-        for (member, (_, answer)) in tasks.extract_if(.., |member, _| !map.is_alive(*member)) {
-            of_dead.extend(answer.map(|answer| (member, answer)));
-        }
-        of_dead.retain(|member, _| map.is_current(*member));
+        tasks.retain(|member, _| map.is_alive(*member));
         for member in admin.hub.note_living(&map) {
             let start = || (AbortOnDrop(spawn(exchange(admin.clone(), member, answered.clone()))), None);
             tasks.entry(member).or_insert_with(start);
         }
-        let living: Vec<_> = tasks.values().map(|(_, answer)| answer.as_ref()).collect();
-        let dead =
-            map.nodes().map(|(node, it)| Member { node, incarnation: it.incarnation }).filter(|it| !map.is_alive(*it));
-        let dead: Vec<_> = dead.map(|member| of_dead.get(&member)).collect();
-        admin.hub.versions.send_modify(|versions| match map.level() >= Level::GENERATIONS {
-            true => *versions = Versions::ALL,
-            false => versions.handle_answers(&living, &dead),
-        });
-        let smallest = living.into_iter().flatten().map(|answer| answer.room.memory_bytes).min();
+        let smallest = tasks.values().filter_map(|(_, memory_bytes)| *memory_bytes).min();
         if let Some((bytes, inbox)) = smallest.zip(admin.inboxes.get().and_then(|all| all.first())) {
             // The send fails only when the node stops.
             let _ = inbox.send(ToWorker::SmallestMemory(bytes));
         }
         tokio::select! {
             Ok(()) = maps.changed() => {}
-            Some((member, answer)) = answers.recv() => {
+            Some((member, memory_bytes)) = answers.recv() => {
                 if let Some(task) = tasks.get_mut(&member) {
-                    task.1 = Some(answer);
+                    task.1 = Some(memory_bytes);
                 }
             }
         }
@@ -70,7 +58,7 @@ pub(super) async fn keep_exchanging(admin: &Arc<Admin>) {
 }
 
 /// Sends rounds to one process.
-async fn exchange(admin: Arc<Admin>, member: Member, answered: mpsc::UnboundedSender<(Member, Answer)>) {
+async fn exchange(admin: Arc<Admin>, member: Member, answered: mpsc::UnboundedSender<(Member, usize)>) {
     let (mut wanted, mut answered, mut pause) = (admin.hub.is_wanted.subscribe(), Some(answered), PAUSE);
     let mut sent = Sent::default();
     loop {
@@ -98,7 +86,7 @@ async fn exchange(admin: Arc<Admin>, member: Member, answered: mpsc::UnboundedSe
         admin.hub.demands().handle_answer(member.node, &answer, |vbucket, node| holds_copy(&map, vbucket, node));
         if let Some(answered) = answered.take() {
             // The send fails only when the node stops.
-            let _ = answered.send((member, answer));
+            let _ = answered.send((member, answer.room.memory_bytes));
         }
         pause = PAUSE;
         let _ = tokio::time::timeout(PAUSE, await_new_gate(&admin, member, begun.elapsed())).await;

@@ -23,7 +23,6 @@ pub(super) struct Batch {
     /// The messages without and with the trace context.
     plain: Vec<u8>,
     traced: Vec<u8>,
-    has_terms: bool,
 }
 
 impl Batch {
@@ -43,7 +42,6 @@ impl Batch {
             out.reserve(message.encoded_len() + FRAMING_BYTES_MAX);
             prost::encoding::message::encode(MESSAGES_FIELD, message, out);
         };
-        self.has_terms |= !message.encode_terms().is_empty();
         // A retry has another trace, so the producer id must not depend on it.
         self.retry_key.iter_mut().for_each(|key| key.add_message(&message));
         message.ttl_ms = ttl_ms;
@@ -52,10 +50,6 @@ impl Batch {
             add_trace(&mut message, &self.trace, self.message_bytes_max);
             append(&message, &mut self.traced);
         }
-    }
-
-    pub(super) fn has_terms(&self) -> bool {
-        self.has_terms
     }
 
     pub(super) fn retry_key(&self) -> Option<&RetryKey> {

@@ -42,7 +42,6 @@ pub struct Node {
     admin_address: SocketAddr,
     control: Control,
     workers: NonZeroU16,
-    hub: Arc<Hub>,
     inboxes: Arc<OnceLock<Vec<Inbox>>>,
     started: Option<oneshot::Receiver<Result<(), StartError>>>,
     thread: Option<(oneshot::Sender<()>, Thread)>,
@@ -145,12 +144,12 @@ impl Node {
             client_memory,
             second_listener,
             data_connections,
-            hub: hub.clone(),
+            hub,
             saved,
         };
         let thread = shell.spawn(runtime, clients, admins, (admin, errands), report)?;
         let (started, thread) = (Some(started), Some(thread));
-        Ok(Self { client_address, peer_address, admin_address, control, workers, hub, inboxes, started, thread })
+        Ok(Self { client_address, peer_address, admin_address, control, workers, inboxes, started, thread })
     }
 
     /// Waits until the node accepts calls. That can take until other nodes have joined.
@@ -207,8 +206,7 @@ impl Node {
     /// and the node may have the last copy, `wants_retry` decides on another attempt.
     ///
     /// # Errors
-    /// Nothing is saved: the disk fails or lacks room for the values and groups, or another node could not read the
-    /// registration of the next process.
+    /// Nothing is saved: the disk fails or lacks room for the values and groups.
     pub fn stop_and_save(
         mut self,
         data_dir: &Path,
@@ -217,7 +215,6 @@ impl Node {
         let map = self.control.map().borrow().clone();
         let mut shards = self.end_threads();
         let Some(me) = shards.first().map(|shard| shard.config().me.node) else { return Ok(()) };
-        self.hub.knows_jobs().check().map_err(|refusal| std::io::Error::other(refusal.reason))?;
         let mut saved = save(data_dir, &self.control, &map, &mut shards);
         if saved.is_err() && !others_have_all(&map, me) {
             while saved.as_ref().is_err_and(&mut wants_retry) {

@@ -172,7 +172,7 @@ impl Worker {
             push.user = user.id;
         }
         if push.has_terms {
-            self.check_terms(user, &request, &mut push)?;
+            check_terms(user, &request, &mut push);
         }
         // An empty message takes two bytes, and its rejection or position takes many more.
         self.check_room(ANSWER_BYTES * if push.want_positions { push.messages() } else { push.rejected.len() })?;
@@ -202,29 +202,6 @@ impl Worker {
         let is_silent = push.is_silent;
         self.hand_out_bulk(key, request, push, guard);
         self.pushes.ticket(key, is_silent)
-    }
-
-    /// Rejects the messages whose terms an older node would ignore, or that exceed the user's permissions or a limit.
-    #[cold]
-    fn check_terms(&self, user: &User, request: &[u8], push: &mut Push) -> Result<(), Refusal> {
-        let supported = self.hub.knows_jobs().check();
-        // No later message may overtake one that its producer retries.
-        if supported.as_ref().is_err_and(|refusal| refusal.code.is_retryable()) {
-            return supported;
-        }
-        let unix_ns = now_unix_ns();
-        push.check_terms(request, |message, fields, terms| {
-            supported.clone()?;
-            let is_value = |it: &Restored| it.is_value && it.group.is_empty() && fields.retain;
-            match terms.restored(message).filter(|it| !is_value(it) && !user.may_join(&it.group)) {
-                Some(_) => Err(Refusal::new(
-                    ErrorCode::Denied,
-                    format!("{} may not restore the jobs of this group", user.name),
-                )),
-                None => terms.check_delay(fields, unix_ns),
-            }
-        });
-        Ok(())
     }
 
     /// Pushes messages whose sizes and permissions the caller has checked. The user's limit for retained values applies.
@@ -466,4 +443,19 @@ impl Drop for PushTicket {
 
 fn scan(request: &[u8], message_bytes_max: usize) -> Result<Push, Refusal> {
     scan_push(request, message_bytes_max).map_err(|(code, text)| Refusal::new(code, text))
+}
+
+/// Rejects the messages whose terms exceed the user's permissions or a limit.
+#[cold]
+fn check_terms(user: &User, request: &[u8], push: &mut Push) {
+    let unix_ns = now_unix_ns();
+    push.check_terms(request, |message, fields, terms| {
+        let is_value = |it: &Restored| it.is_value && it.group.is_empty() && fields.retain;
+        match terms.restored(message).filter(|it| !is_value(it) && !user.may_join(&it.group)) {
+            Some(_) => {
+                Err(Refusal::new(ErrorCode::Denied, format!("{} may not restore the jobs of this group", user.name)))
+            }
+            None => terms.check_delay(fields, unix_ns),
+        }
+    });
 }

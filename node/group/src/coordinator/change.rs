@@ -199,9 +199,6 @@ fn updated(cx: &mut Context<'_>, before: &Options, change: &Change) -> Result<Op
         options.key_partitions.clone_from(&before.key_partitions);
     }
     check_author(cx, change.rights.as_ref(), &options)?;
-    if options.needs_jobs() {
-        cx.check_jobs()?;
-    }
     if options.backlog_bytes_max() != before.backlog_bytes_max() {
         check_share(cx, &options)?;
         check_backlog_max(cx, &options)?;

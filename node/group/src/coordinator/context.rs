@@ -9,17 +9,15 @@ use broky_proto::v1::ErrorCode;
 use broky_records::Writer;
 
 use super::action::{Action, Note, Ticket};
-use super::request::{not_upgraded, refusal};
+use super::request::refusal;
 use super::{Host, Settings, Step};
 use crate::clock::Clock;
 use crate::group::Group;
 use crate::options::GroupName;
-use crate::rounds::{Demands, Support};
+use crate::rounds::Demands;
 
 /// How often a group checks a condition of its node that no input announces.
 const POLL_PERIOD: Duration = Duration::from_millis(2);
-/// How long a request waits for the proof that all nodes are upgraded.
-pub const UPGRADED_WAIT: Duration = Duration::from_secs(2);
 
 /// Identifies one run of a group.
 pub(super) struct Site {
@@ -79,48 +77,6 @@ impl Context<'_> {
         if let Some(push) = writer.next_push(self.now(), is_limited, || self.next_id()) {
             self.act(push);
         }
-    }
-
-    /// Whether all nodes are upgraded, for a request that has arrived at `since`. `None` while the nodes have time to answer.
-    pub(super) fn is_upgraded(&self, since: Timestamp) -> Option<bool> {
-        let is_upgraded = self.host.is_upgraded();
-        (is_upgraded || self.now().since(since) >= UPGRADED_WAIT).then_some(is_upgraded)
-    }
-
-    /// Checks that all nodes know leases, and dead letters that stay.
-    pub(super) fn check_jobs(&self) -> Result<(), Refusal> {
-        self.host.knows_jobs().check().map_err(|it| self.refusal(it.code, it.reason))
-    }
-
-    /// Like [`Context::check_jobs`], for a request that has arrived at `since`. `None` while the nodes have time to answer.
-    pub(super) fn await_jobs(&self, since: Timestamp) -> Option<Result<(), Refusal>> {
-        (self.host.knows_jobs() != Support::Unknown || self.now().since(since) >= UPGRADED_WAIT)
-            .then(|| self.check_jobs())
-    }
-
-    /// Checks that all nodes know enqueued jobs and rates, for a request that has arrived at `since`. `None` while the nodes have
-    /// time to answer.
-    pub(super) fn await_queues(&self, since: Timestamp) -> Option<Result<(), Refusal>> {
-        let support = self.host.knows_queues();
-        let checked = || support.check_queues().map_err(|it| self.refusal(it.code, it.reason));
-        (support != Support::Unknown || self.now().since(since) >= UPGRADED_WAIT).then(checked)
-    }
-
-    /// Like [`Context::await_queues`], for the identities of takers and for time limits.
-    pub(super) fn await_workers(&self, since: Timestamp) -> Option<Result<(), Refusal>> {
-        self.await_level(self.host.knows_workers(), since)
-    }
-
-    /// Like [`Context::await_queues`], for the option `fair`.
-    pub(super) fn await_fair(&self, since: Timestamp) -> Option<Result<(), Refusal>> {
-        self.await_level(self.host.knows_fair(), since)
-    }
-
-    fn await_level(&self, is_reached: bool, since: Timestamp) -> Option<Result<(), Refusal>> {
-        if is_reached {
-            return Some(Ok(()));
-        }
-        (self.now().since(since) >= UPGRADED_WAIT).then(|| Err(not_upgraded(&self.site.name)))
     }
 
     pub(super) fn with_demands<T: Default>(&mut self, mut change: impl FnMut(&mut Demands, &Site) -> T) -> T {

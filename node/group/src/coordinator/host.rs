@@ -15,7 +15,7 @@ use crate::members::{Held, Lease, MemberId, Session};
 use crate::options::{GroupName, Options};
 use crate::outbox::{DeadLetter, Outbox};
 use crate::record::BacklogRecord;
-use crate::rounds::{Demands, GroupShare, Support};
+use crate::rounds::{Demands, GroupShare};
 use crate::schedule::Zones;
 
 /// The node of a coordinator.
@@ -25,10 +25,6 @@ pub trait Host {
     /// The time zones for cron expressions.
     fn zones(&self) -> Zones {
         Zones::default()
-    }
-    /// Whether each node can continue a schedule in this zone. Broky 0.5 ends a schedule whose zone it lacks.
-    fn may_store_zone(&self, _name: &str) -> bool {
-        true
     }
     /// The shard of the coordinator's worker.
     fn shard(&self) -> &dyn ShardView;
@@ -42,18 +38,6 @@ pub trait Host {
     }
     /// The rules of patterns and permissions.
     fn patterns(&self) -> &dyn Patterns;
-    /// Whether all living nodes know backlogs.
-    fn is_upgraded(&self) -> bool;
-    /// Whether all nodes, also the dead ones, are known to read [`TABLE_VERSION`](crate::TABLE_VERSION).
-    fn knows_tables(&self) -> bool;
-    /// Whether the nodes know leases, and dead letters that stay.
-    fn knows_jobs(&self) -> Support;
-    /// Whether the nodes know enqueued jobs, and rates.
-    fn knows_queues(&self) -> Support;
-    /// Whether the nodes know the identities of takers, and time limits.
-    fn knows_workers(&self) -> bool;
-    /// Whether the nodes know fair groups.
-    fn knows_fair(&self) -> bool;
     /// The groups that the node has a definition of, and whose records are lost.
     fn lost_groups(&self) -> Vec<GroupName>;
     /// The options of one of the [`Host::lost_groups`].

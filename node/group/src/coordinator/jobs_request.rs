@@ -16,7 +16,6 @@ use super::receipt::Receipts;
 use super::request::{refusal, stated};
 use crate::members::{Lease, MemberId};
 use crate::options::{GroupName, Stated};
-use crate::rounds::Support;
 
 /// A valid request.
 pub(super) struct JobsAsked {
@@ -79,18 +78,10 @@ pub(super) enum Visit {
 
 impl JobsAsked {
     pub(super) fn parse(group: &GroupName, mut request: JobsRequest, host: &dyn Host) -> Result<Self, Refusal> {
-        let (mut stated, _) = stated(group, host.patterns(), &request.options, &request.patterns, &[])?;
+        let mut stated = stated(group, host.patterns(), &request.options, &request.patterns, &[])?;
         stated.is_queue = request.is_queue;
         let rights = request.rights.take();
         let is_stale = request.stale;
-        // An older node removes the jobs and the name from a request that it forwards.
-        if matches!(request.action(), JobsAction::Enqueue | JobsAction::Cancel | JobsAction::Get)
-            && request.new_jobs.is_empty()
-            && request.name.is_empty()
-            && host.knows_queues() == Support::Partial
-        {
-            Support::Partial.check_queues().map_err(|it| refusal(it.code, group, it.reason))?;
-        }
         let task = Task::parse(request, Receipts::of(host.shard().cluster(), group));
         Ok(Self {
             task: task.map_err(|reason| refusal(ErrorCode::Malformed, group, reason))?,
@@ -185,11 +176,6 @@ impl Task {
             JobsAction::Retry => scan(Visit::Retry),
             JobsAction::Delete => scan(Visit::Delete),
         }
-    }
-
-    /// Whether the task stores records that broky 0.4 cannot read.
-    pub(super) fn needs_queues(&self) -> bool {
-        matches!(self, Self::Order(_))
     }
 }
 

@@ -15,7 +15,7 @@ use prost::Message as _;
 use super::Step;
 use super::action::{Action, CallId};
 use super::context::Context;
-use super::request::{Joining, Weighed, check_group_access, of_join};
+use super::request::{Joining, Weighed, check_group_access, of_join, of_options};
 use super::seats::{Seats, definition};
 use super::store::Batch;
 use crate::group::Group;
@@ -62,6 +62,9 @@ pub(super) fn join(
     Joining { mut join, rejoin, rights, takes_recalls, is_taker, subscription, .. }: Joining,
 ) -> Result<(), Refusal> {
     check_group_access(cx, rights.as_ref(), group)?;
+    if rights.is_none() {
+        check_stated_patterns(cx, group, &join.options)?;
+    }
     let id = join.id;
     let seeks = group.timeline().seeks;
     if let Some(seen_seeks) = rejoin {
@@ -97,6 +100,14 @@ pub(super) fn join(
     cx.out.extend([Action::Respond(call, frame::encode(&response)), Action::Listen(call)]);
     seats.add(cx, id, call, rights);
     Ok(())
+}
+
+/// Checks that a member without rights has stated the group's present patterns. Its broker has permitted only the stated ones.
+fn check_stated_patterns(cx: &Context<'_>, group: &Group, stated: &Stated) -> Result<(), Refusal> {
+    if !stated.has_patterns() {
+        return Err(cx.refusal(ErrorCode::BadPattern, "a member without rights must state the patterns"));
+    }
+    group.options().check_same(&stated.interest()).map_err(|error| of_options(&cx.site.name, &error))
 }
 
 /// Checks that a group can have takers.
@@ -177,16 +188,7 @@ fn settle(cx: &mut Context<'_>, group: &mut Group, id: MemberId, settle: Settle)
                 returned.push((vbucket, offset));
                 continue;
             }
-            Some(nack) => {
-                if kind == SettleKind::Postpone && delay_ms > 0 {
-                    cx.check_jobs()?;
-                }
-                let cannot_stay = nack == Nack::DeadLetter
-                    && group.options().dead_letter_key().is_empty()
-                    && cx.check_jobs().is_err();
-                let nack = if cannot_stay { Nack::Now } else { nack };
-                group.nack(now, from, (vbucket, offset), nack, &error);
-            }
+            Some(nack) => group.nack(now, from, (vbucket, offset), nack, &error),
             None if kind == SettleKind::Extend => group.extend(now, from, vbucket, offset),
             None if kind == SettleKind::AckTo => group.ack_to(now, from, vbucket, offset),
             None => group.ack(now, from, vbucket, offset),

@@ -24,7 +24,7 @@ use crate::group::Group;
 use crate::handlers::enqueue::{Answer, Full};
 use crate::jobs::Draft;
 use crate::options::Options;
-use crate::schedule::{self, ScheduleError};
+use crate::schedule;
 
 /// A call waits this long for a member's answer to a recall.
 pub(super) const RECALL_WAIT: Duration = Duration::from_secs(1);
@@ -232,7 +232,9 @@ fn enqueue(
         permission.check_holder(cx, group, name)?;
     }
     let reason = new.schedule.as_ref().and_then(|it| schedule::weekday_warning(&it.cron)).unwrap_or_default();
-    normalize_schedule(cx, group, &mut new)?;
+    if let Some(stated) = new.schedule.as_mut().filter(|it| !it.cron.is_empty()) {
+        schedule::normalize(stated, group.jobs().zones())?;
+    }
     if !reason.is_empty() && !is_stored_schedule(group, &new) {
         return Err(Refusal::new(ErrorCode::Malformed, reason));
     }
@@ -252,17 +254,6 @@ fn enqueue(
     }
     let next_due_ms = shows_times.then(|| group.next_due_ms(offset)).flatten().unwrap_or_default();
     Ok(JobResult { next_due_ms, reason, ..result_of(outcome, offset) })
-}
-
-/// Gives a cron expression its stored form.
-fn normalize_schedule(cx: &Context<'_>, group: &Group, new: &mut NewJob) -> Result<(), ScheduleError> {
-    let Some(stated) = new.schedule.as_mut().filter(|it| !it.cron.is_empty()) else { return Ok(()) };
-    let zones = group.jobs().zones();
-    schedule::normalize(stated, zones)?;
-    if !stated.zone.is_empty() && zones.contains(&stated.zone) && !cx.host.may_store_zone(&stated.zone) {
-        return Err(ScheduleError::NewZone(stated.zone.clone()));
-    }
-    Ok(())
 }
 
 /// Whether a job is from a backup, or sets the cron expression that its name has already. It then keeps its meaning.

@@ -19,16 +19,14 @@ use crate::options::GroupName;
 use crate::outbox::Outbox;
 use crate::record::{BacklogRecord, Progress, RecordError};
 
-/// The names of all records with positions begin with this text.
 /// Under load, most positions change between two batches. With one record per vbucket, each batch would have far more
 /// messages, and each record has a memory overhead.
 const PAGE_VBUCKETS: u16 = 32;
 
-/// The records of positions that a group has.
+/// The numbers of the pages that a group has.
 #[derive(Default)]
 pub(super) struct Positions {
     pages: BTreeSet<u16>,
-    has_table: bool,
 }
 
 impl Positions {
@@ -39,7 +37,6 @@ impl Positions {
         all: &mut BTreeMap<VBucketId, Progress>,
     ) -> Result<(), RecordError> {
         if record.name == TABLE {
-            self.has_table = true;
             let pages = std::mem::replace(all, Progress::decode_table(&record.payload)?.into_iter().collect());
             all.extend(pages);
         } else {
@@ -49,12 +46,11 @@ impl Positions {
         Ok(())
     }
 
-    /// Takes the changed positions out of `out`, and returns their records. `knows_tables` says whether all nodes can read a
-    /// table.
-    pub(super) fn take_records(&mut self, group: &Group, knows_tables: bool, out: &mut Outbox) -> Vec<BacklogRecord> {
+    /// Takes the changed positions out of `out`, and returns their records.
+    pub(super) fn take_records(&mut self, group: &Group, out: &mut Outbox) -> Vec<BacklogRecord> {
         let mut changed = std::mem::take(&mut out.progress);
         changed.sort_unstable_by_key(|(id, _)| *id);
-        let uses_table = out.has_cursors && (knows_tables || self.has_table);
+        let uses_table = out.has_cursors;
         let changed_pages: BTreeSet<u16> = changed.iter().map(|(id, _)| page_of(*id)).collect();
         let mut changed = changed.into_iter().peekable();
         let ids = group.progress().vbucket_ids().filter(|id| uses_table || changed_pages.contains(&page_of(*id)));
@@ -70,7 +66,6 @@ impl Positions {
             }
         }
         if uses_table {
-            self.has_table = true;
             let plain = all.iter().filter(|(_, progress)| progress.is_plain()).map(|(id, progress)| (*id, progress));
             records.push(BacklogRecord { name: TABLE.to_owned(), payload: Progress::encode_table(plain).into() });
         }
@@ -132,14 +127,14 @@ mod tests {
         }
 
         /// Commits the next batch, and returns its names. Checks the positions after each record.
-        fn store(&mut self, knows_tables: bool) -> Vec<String> {
+        fn store(&mut self) -> Vec<String> {
             let mut out = Outbox::default();
             while !out.has_records() {
                 self.group.flush(self.group.next_timeout().unwrap(), &mut out);
             }
             self.group.handle_stored();
             let before = self.load();
-            let batch = self.positions.take_records(&self.group, knows_tables, &mut out);
+            let batch = self.positions.take_records(&self.group, &mut out);
             for BacklogRecord { name, payload } in batch.clone() {
                 self.records.insert(name, payload);
                 self.records.retain(|_, payload| !payload.is_empty());
@@ -163,12 +158,17 @@ mod tests {
     }
 
     #[test]
-    fn table_replaces_the_pages_when_all_nodes_know_it() {
+    fn table_replaces_the_stored_pages() {
         let mut stored = Stored::new();
-        stored.move_all(5);
-        assert_eq!(stored.store(false).len(), 32);
+        let at_five = Progress { lineage: Lineage(1), end: Offset(5), ..Progress::default() };
+        let ids: Vec<_> = (0..1_024).map(VBucketId).collect();
+        for (number, page) in (0..).zip(ids.chunks(PAGE_VBUCKETS.into())) {
+            let record = page_record(number, Progress::encode_all(page.iter().map(|id| (*id, &at_five))));
+            stored.positions.decode(&record, &mut BTreeMap::new()).unwrap();
+            stored.records.insert(record.name, record.payload);
+        }
         stored.move_all(9);
-        assert_eq!(stored.store(true).len(), 33);
+        assert_eq!(stored.store().len(), 33);
         assert_eq!(stored.records.keys().collect::<Vec<_>>(), [TABLE]);
         assert!(stored.records[TABLE].len() < 1_100, "{} bytes", stored.records[TABLE].len());
     }
@@ -177,11 +177,11 @@ mod tests {
     fn page_stays_while_it_says_more_than_the_table() {
         let mut stored = Stored::new();
         stored.move_all(5);
-        assert_eq!(stored.store(true), [TABLE]);
+        assert_eq!(stored.store(), [TABLE]);
         stored.group.handle_gap(VBucketId(40), Offset(5), Offset(7));
-        assert_eq!(stored.store(true), ["progress/1"]);
+        assert_eq!(stored.store(), ["progress/1"]);
         stored.move_all(9);
-        assert_eq!(stored.store(false), ["progress/1", TABLE]);
+        assert_eq!(stored.store(), ["progress/1", TABLE]);
     }
 
     #[test]

@@ -27,7 +27,6 @@ enum Problem {
     Dropping,
     Oversized,
     NoRoom,
-    NotUpgraded,
     NotReading,
     MissingZone,
     DeadLetters,
@@ -41,7 +40,6 @@ enum Problem {
 pub(super) struct Facts<'a> {
     /// The backlog's limit while the nodes have room.
     pub(super) backlog_bytes_max: usize,
-    pub(super) may_save: bool,
     /// Whether the group's subscription has begun, or waits only for other groups.
     pub(super) is_reading: bool,
     /// Why the latest dead letters are not committed.
@@ -173,7 +171,6 @@ impl Problems {
                     && cx.host.share_of(&cx.site.name).is_none(),
                 Problem::NoRoom,
             ),
-            (!facts.may_save && self.stats.messages_held > 0, Problem::NotUpgraded),
             (!facts.is_reading, Problem::NotReading),
             (group.jobs().missing_zone().is_some(), Problem::MissingZone),
             (facts.dead_letter_failure.is_some(), Problem::DeadLetters),
@@ -209,10 +206,6 @@ impl Problems {
                 "the backlogs of all groups fill a third of a node's memory, so this one is limited to {limit} of {wanted} \
                  bytes; raise --memory, or delete unused groups"
             ),
-            Problem::NotUpgraded => {
-                "a node has an older version or does not answer, so the backlog is not saved; upgrade all nodes"
-                    .to_owned()
-            }
             Problem::NotReading => {
                 "a vbucket is not available, so the group reads nothing; see `broky status`".to_owned()
             }

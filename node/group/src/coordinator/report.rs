@@ -82,8 +82,7 @@ pub struct GroupReport {
 /// A member of a consumer group, for operators.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct MemberReport {
-    /// Six hexadecimal digits of the member's id. They tell members with equal names apart. Empty from an older node.
-    #[serde(default)]
+    /// Six hexadecimal digits of the member's id. They tell members with equal names apart.
     pub id: String,
     /// The name that the client gave, or else its `user-agent`.
     pub name: String,

@@ -21,7 +21,7 @@ use super::store::Batch;
 use super::{Host, NO_SUCH_GROUP, Patterns};
 use crate::group::Group;
 use crate::members::{Held, Join, JoinError, MemberId, WEIGHT_MAX};
-use crate::options::{Fair, GroupName, NameError, OptionError, Options, Stated, WhenFull};
+use crate::options::{GroupName, NameError, OptionError, Options, Stated, WhenFull};
 
 /// The limit for the total size of a group's patterns and key_partitions. It is low, because the group stores them
 /// again whenever a member joins or leaves.
@@ -78,13 +78,11 @@ pub(super) enum Kind {
 /// A member's valid request to join a group.
 pub(super) struct Joining {
     pub(super) join: Join,
-    /// The stated patterns and key_partitions, without the options.
-    pub(super) interest: Stated,
     pub(super) takes_recalls: bool,
     pub(super) is_taker: bool,
     /// When the member connects again: the number of seeks that it has seen.
     pub(super) rejoin: Option<u64>,
-    /// The permissions of the member's user. A node of broky 0.2 sends none.
+    /// The permissions of the member's user. `None` for an MQTT session, whose broker has checked the stated patterns.
     pub(super) rights: Option<Rights>,
     pub(super) subscription: Option<v1::SharedSubscription>,
     /// The batch that stores the subscription, once the group has applied it.
@@ -163,100 +161,31 @@ impl Asked {
         }
     }
 
-    /// Checks that the versions of the nodes allow this request for a group with `options`. `None` while that is unknown.
-    ///
-    /// A node of broky 0.2 checks the user's permission for the stated patterns only, and passes on any `rights` that the
-    /// client has set. So while such a node may run, a member must state the patterns of its group.
-    pub(super) fn check_versions(
-        &self,
-        cx: &Context<'_>,
-        since: Timestamp,
-        options: &Options,
-    ) -> Option<Result<(), Refusal>> {
-        let joining = match self {
-            Self::Join(joining) if joining.is_taker => return cx.await_workers(since),
-            Self::Join(joining) => joining,
-            Self::Change(change)
-                if options.with(&change.stated).is_ok_and(|new| new.fair != Fair::Off && new.fair != options.fair) =>
-            {
-                return cx.await_fair(since);
-            }
-            Self::Change(change)
-                if options.with(&change.stated).is_ok_and(|new| new.time_limit > options.time_limit) =>
-            {
-                return cx.await_workers(since);
-            }
-            Self::Change(change)
-                if options.with(&change.stated).is_ok_and(|new| new.rate.is_some() && new.rate != options.rate) =>
-            {
-                return cx.await_queues(since);
-            }
-            Self::Change(change) => return change.check_versions(cx, since),
-            Self::Jobs(jobs) if jobs.task.needs_queues() => return cx.await_queues(since),
-            Self::Jobs(_) => return cx.await_jobs(since),
-        };
-        let same = options.check_same(&joining.interest);
-        if joining.interest.has_patterns() && same.is_ok() || joining.rights.is_some() && cx.is_upgraded(since)? {
-            return Some(Ok(()));
+    /// The options with which this request creates its group.
+    pub(super) fn define(&self, cx: &Context<'_>) -> Result<Options, Refusal> {
+        if !self.may_create() {
+            return Err(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP));
         }
-        let unstated = || cx.refusal(ErrorCode::BadPattern, "state the patterns until all nodes are upgraded");
-        Some(Err(same.map_or_else(|error| of_options(&cx.site.name, &error), |()| unstated())))
-    }
-
-    /// The options with which this request creates its group. `None` while the versions of the nodes are unknown.
-    pub(super) fn define(&self, cx: &Context<'_>, since: Timestamp) -> Option<Result<Options, Refusal>> {
         let (stated, rights) = match self {
-            Self::Join(joining) if joining.is_taker => {
-                return Some(Err(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP)));
-            }
             Self::Join(joining) => (&joining.join.options, &joining.rights),
-            Self::Jobs(jobs) => {
-                match if jobs.task.needs_queues() { cx.await_queues(since)? } else { cx.await_jobs(since)? } {
-                    Ok(()) if self.may_create() => (&jobs.stated, &jobs.rights),
-                    Ok(()) => return Some(Err(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP))),
-                    Err(refusal) => return Some(Err(refusal)),
-                }
-            }
-            Self::Change(change) => match change.check_versions(cx, since)? {
-                Ok(()) if self.may_create() => (&change.stated, &change.rights),
-                Ok(()) => return Some(Err(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP))),
-                Err(refusal) => return Some(Err(refusal)),
-            },
+            Self::Jobs(jobs) => (&jobs.stated, &jobs.rights),
+            Self::Change(change) => (&change.stated, &change.rights),
         };
         // A rejoin restores a group that has lost its records, and may omit `drop_oldest`.
         let defaults = if self.is_rejoin() { Options::default() } else { Options::of_new_group(&cx.site.name, stated) };
-        let options = define(cx, &defaults, stated).and_then(|options| {
-            check_author(cx, rights.as_ref(), &options)?;
-            if matches!(self, Self::Change(_)) {
-                check_share(cx, &options)?;
-            }
-            check_backlog_max(cx, &options).map(|()| options)
-        });
-        if options.as_ref().is_ok_and(|options| options.fair != Fair::Off) {
-            return Some(cx.await_fair(since)?.and(options));
+        let options = define(cx, &defaults, stated)?;
+        check_author(cx, rights.as_ref(), &options)?;
+        if matches!(self, Self::Change(_)) {
+            check_share(cx, &options)?;
         }
-        if options.as_ref().is_ok_and(|options| options.time_limit.is_some()) {
-            return Some(cx.await_workers(since)?.and(options));
-        }
-        if options.as_ref().is_ok_and(|options| options.rate.is_some()) {
-            return Some(cx.await_queues(since)?.and(options));
-        }
-        if options.as_ref().is_ok_and(Options::needs_jobs) {
-            return Some(cx.await_jobs(since)?.and(options));
-        }
-        let needs_backlog =
-            |options: &Options| options.backlog_bytes_max().is_some() || options.when_full == WhenFull::Reject;
-        if options.as_ref().is_ok_and(needs_backlog) && !cx.is_upgraded(since)? {
-            return Some(Err(not_upgraded(&cx.site.name)));
-        }
-        Some(options)
+        check_backlog_max(cx, &options)?;
+        Ok(options)
     }
 }
 
 impl Change {
     fn parse(group: &GroupName, change: GroupChange, host: &dyn Host) -> Result<Self, Refusal> {
-        let (mut stated, _) =
-            stated(group, host.patterns(), &change.options, &change.patterns, &change.key_partitions)?;
+        let mut stated = stated(group, host.patterns(), &change.options, &change.patterns, &change.key_partitions)?;
         stated.is_queue = change.is_queue;
         let refuse = |code, reason: &str| Err(refusal(code, group, reason.to_owned()));
         let kind = match change.action() {
@@ -277,18 +206,6 @@ impl Change {
         };
         Ok(Self { kind, stated, rights: change.rights })
     }
-
-    fn check_versions(&self, cx: &Context<'_>, since: Timestamp) -> Option<Result<(), Refusal>> {
-        let is_upgraded = self.rights.is_some() && cx.is_upgraded(since)?;
-        Some(if is_upgraded { Ok(()) } else { Err(not_upgraded(&cx.site.name)) })
-    }
-}
-
-/// The refusal of a request that a node of broky 0.2 cannot serve.
-#[must_use]
-pub fn not_upgraded(group: &GroupName) -> Refusal {
-    let reason = "a node has an older version, or does not answer; this request needs all nodes to be upgraded";
-    refusal(ErrorCode::Unimplemented, group, reason.to_owned())
 }
 
 impl Joining {
@@ -312,8 +229,7 @@ impl Joining {
         if !(1..=WEIGHT_MAX).contains(&weight) {
             return Err(of_join(group, &JoinError::Weight(weight)));
         }
-        let (mut options, interest) =
-            stated(group, host.patterns(), &join.options, &join.patterns, &join.key_partitions)?;
+        let mut options = stated(group, host.patterns(), &join.options, &join.patterns, &join.key_partitions)?;
         // A member that returns states the whole definition of its group.
         options.is_queue = join.is_queue && !join.is_rejoin;
         let (rejoin, rights) = (join.is_rejoin.then_some(join.seeks), join.rights);
@@ -330,26 +246,25 @@ impl Joining {
             held: join.held.iter().filter_map(|held| held_message(held, vbuckets)).collect(),
             confirms_gaps: join.confirms_gaps,
         };
-        Ok(Self { join, interest, takes_recalls, is_taker, rejoin, rights, subscription, subscribed_in: None })
+        Ok(Self { join, takes_recalls, is_taker, rejoin, rights, subscription, subscribed_in: None })
     }
 }
 
-/// Validates the options and patterns that a request states. Returns all of them, and then the patterns and key_partitions alone.
+/// Validates the options and patterns that a request states.
 pub(super) fn stated<'a>(
     group: &GroupName,
     rules: &dyn Patterns,
     options: impl IntoIterator<Item = (&'a String, &'a String)>,
     patterns: &[Bytes],
     key_partitions: &[Bytes],
-) -> Result<(Stated, Stated), Refusal> {
+) -> Result<Stated, Refusal> {
     let values = options.into_iter().map(|(name, value)| (name.as_str(), value.as_str()));
     let options = Stated::parse(values).map_err(|error| of_options(group, &error))?;
     if patterns.is_empty() && key_partitions.is_empty() {
-        return Ok((options, Stated::default()));
+        return Ok(options);
     }
     let (patterns, key_partitions) = interest(group, rules, patterns, key_partitions)?;
-    let interest = Stated::default().reading(patterns.clone(), key_partitions.clone());
-    Ok((options.reading(patterns, key_partitions), interest))
+    Ok(options.reading(patterns, key_partitions))
 }
 
 /// The options of a group that has had the options `base`, after the stated ones have replaced theirs.

@@ -183,7 +183,6 @@ impl Share {
             outstanding_bytes: cx.settings.outstanding_bytes_max,
             unsaved_messages: cx.settings.unsaved_messages_max,
             step_jobs: cx.settings.step_jobs,
-            may_save: cx.host.is_upgraded() || group.record_bytes() > 0,
         }
     }
 

@@ -27,7 +27,6 @@ use super::seats::Seats;
 use super::source::Source;
 use super::store::{Batch, Store};
 use crate::group::Group;
-use crate::limit::Room;
 use crate::members::REJOIN_MAX;
 use crate::options::Mode;
 use crate::outbox::Outbox;
@@ -142,13 +141,12 @@ impl Running {
         }
     }
 
-    /// Gives the group the present time and its present limits. Returns these limits.
-    pub(super) fn refresh(&mut self, cx: &mut Context<'_>) -> Room {
+    /// Gives the group the present time and its present limits.
+    pub(super) fn refresh(&mut self, cx: &mut Context<'_>) {
         let has_members = self.has_members();
         let room = self.share.room(cx, &self.group, has_members);
         self.group.set_room(room);
         self.group.set_clock(cx.clock);
-        room
     }
 
     /// Handles a call that has ended without a leave.
@@ -171,11 +169,11 @@ impl Running {
     pub(super) fn turn(&mut self, cx: &mut Context<'_>) -> Timestamp {
         let now = cx.now();
         self.pauses.notice(cx, &mut self.group, &mut self.absences);
-        let room = self.refresh(cx);
+        self.refresh(cx);
         self.seats.excuse_wait(cx, &mut self.group);
         let has_ticked = self.heartbeat_at <= now;
         if has_ticked {
-            self.tick(cx, room.may_save);
+            self.tick(cx);
         }
         self.absences.expire(cx, &mut self.group, &mut self.seats);
         self.group.handle_timeout(now);
@@ -249,7 +247,7 @@ impl Running {
     }
 
     /// Does the work that is due once per heartbeat.
-    fn tick(&mut self, cx: &mut Context<'_>, may_save: bool) {
+    fn tick(&mut self, cx: &mut Context<'_>) {
         self.heartbeat_at = Timestamp(cx.now().plus(HEARTBEAT_PERIOD).0 / HEARTBEAT_GRID_NS * HEARTBEAT_GRID_NS);
         self.group.shrink();
         self.jobs.trail.expire(cx.now());
@@ -259,7 +257,6 @@ impl Running {
         self.group.refresh_clock(cx.now(), cx.settings.idle_max);
         let facts = Facts {
             backlog_bytes_max: backlog_bytes_max(cx.settings, self.group.options()),
-            may_save,
             is_reading: self.source.is_healthy(),
             dead_letter_failure: self.dead_letters.failure.as_deref(),
         };

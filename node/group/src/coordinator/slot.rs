@@ -30,7 +30,7 @@ pub(super) struct Slot {
 
 pub(super) struct State {
     phase: Phase,
-    /// The calls that wait for the start of the group, or for the proof that all nodes are upgraded.
+    /// The calls that wait for the start of the group, or until it can serve them.
     waiting: Vec<Waiting>,
     changes: Changes,
     /// A deletion that waits for the running group's records. No call can begin meanwhile.
@@ -269,11 +269,8 @@ fn run(
                 continue;
             }
         }
-        let allowed = asked.check_versions(cx, since, running.group.options());
-        let allowed = match allowed.filter(|_| !running.delays(&asked, cx.now().since(since))) {
-            Some(Ok(())) => currency.check(cx, running, call, &asked),
-            refused_or_delayed => refused_or_delayed,
-        };
+        let is_delayed = running.delays(&asked, cx.now().since(since));
+        let allowed = if is_delayed { None } else { currency.check(cx, running, call, &asked) };
         let Some(allowed) = allowed else {
             waiting.push(Waiting { call, since, asked, currency });
             continue;

@@ -96,13 +96,8 @@ impl Loading {
             cx.note(Note::PositionLost);
             return Ok(Some(self.create(cx, options, Start::Earliest, true, found)));
         }
-        let Some((options, is_lost)) = first_definition(cx, waiting) else {
-            return if waiting.is_empty() {
-                Err(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP))
-            } else {
-                Ok(None)
-            };
-        };
+        let definition = first_definition(cx, waiting);
+        let (options, is_lost) = definition.ok_or_else(|| cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP))?;
         let start = if is_lost { Start::Earliest } else { options.start() };
         Ok(Some(self.create(cx, options, start, false, found)))
     }
@@ -150,17 +145,15 @@ impl Loading {
 /// the calls before it that cannot.
 fn first_definition(cx: &mut Context<'_>, waiting: &mut Vec<Waiting>) -> Option<(Options, bool)> {
     let mut found = None;
-    waiting.retain(|Waiting { call, since, asked, .. }| {
-        let defined = if found.is_none() { asked.define(cx, *since) } else { None };
-        match defined {
-            None => {}
-            Some(Ok(options)) => found = Some((options, asked.is_rejoin())),
-            Some(Err(refusal)) => {
-                cx.out.push(Action::End(*call, Some(refusal)));
-                return false;
-            }
+    waiting.retain(|Waiting { call, asked, .. }| {
+        if found.is_some() {
+            return true;
         }
-        true
+        match asked.define(cx) {
+            Ok(options) => found = Some((options, asked.is_rejoin())),
+            Err(refusal) => cx.out.push(Action::End(*call, Some(refusal))),
+        }
+        found.is_some()
     });
     found
 }

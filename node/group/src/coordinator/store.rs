@@ -67,7 +67,7 @@ impl Store {
         assert!(self.is_idle(), "group {} stores one batch at a time", cx.site.name);
         self.chunks.extend(out.saved.iter().filter(|it| it.chunk_number().is_some()).map(|it| it.name.clone()));
         self.writer.add(first, usize::MAX);
-        let positions = self.positions.take_records(group, cx.host.knows_tables(), out);
+        let positions = self.positions.take_records(group, out);
         self.writer.add(take_records(&cx.site.name, positions, out), cx.settings.request_bytes_max);
     }
 

@@ -183,14 +183,14 @@ impl Group {
         if !self.members.is_awaiting() {
             self.progress.report_gaps(now, &self.members, self.options.ack_deadline, out);
         }
-        self.jobs.advance_save_period(now, self.limit.may_save());
+        self.jobs.advance_save_period(now);
         self.progress.watch_cursors(now);
         if self.progress.next_batch(&self.jobs, &self.limit).is_some_and(|due| due <= now)
             && self.progress.prepare_batch(&mut self.jobs, &self.limit)
         {
             self.progress.begin_batch(now, self.clock, &self.jobs, &self.members, &self.options, out);
             out.roster.iter_mut().for_each(|roster| roster.subscriptions.clone_from(&self.subscriptions));
-            self.progress.finish_batch(now, &mut self.jobs, &self.limit, out);
+            self.progress.finish_batch(now, &mut self.jobs, out);
         }
         self.jobs.end_step();
     }

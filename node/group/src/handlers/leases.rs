@@ -62,7 +62,7 @@ pub(crate) fn ack(life: &mut Lifecycle<'_>, id: MemberId, lease: Lease) -> bool 
         Known::Ahead => return false,
     };
     if check_lease(life, lease).is_none() {
-        // The workers of broky 0.5 also acknowledge a job whose handler has returned early, because they had lost it.
+        // A worker without an identity may acknowledge a job whose handler has returned early, because it had lost the job.
         let may_end = id != ANONYMOUS || life.jobs[key].state.run().is_none();
         return may_end && settlements::ack_late(life, key);
     }

@@ -125,12 +125,12 @@ impl Jobs {
     }
 
     /// Starts or ends a [`SAVE_PERIOD`].
-    pub(crate) fn advance_save_period(&mut self, now: Timestamp, may_save: bool) {
+    pub(crate) fn advance_save_period(&mut self, now: Timestamp) {
         let backlog = &mut self.backlog;
         if backlog.period_end.take_if(|end| *end <= now).is_some() {
             backlog.period = backlog.period.wrapping_add(1);
         }
-        if may_save && backlog.first_unsaved.is_some() {
+        if backlog.first_unsaved.is_some() {
             backlog.period_end.get_or_insert(now.plus(SAVE_PERIOD));
         }
     }

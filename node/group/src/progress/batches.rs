@@ -130,9 +130,6 @@ impl ProgressStore {
     /// Adds one step's chunks to the batch that is due. Returns whether it has all that it needs, so that it can begin.
     pub(crate) fn prepare_batch(&mut self, jobs: &mut Jobs, limit: &Limit) -> bool {
         self.prepared.takes_young |= limit.has_too_many_unsaved(jobs);
-        if !limit.may_save() {
-            return true;
-        }
         let takes_young = |this: &Self| this.prepared.takes_young || this.saves_all || this.has_unsaved_enqueued();
         let step_end = self.prepared.bytes + AWAITED_STEP_BYTES;
         loop {
@@ -180,8 +177,8 @@ impl ProgressStore {
     }
 
     /// Completes a batch: puts the chunks and the positions into `out`.
-    pub(crate) fn finish_batch(&mut self, now: Timestamp, jobs: &mut Jobs, limit: &Limit, out: &mut Outbox) {
-        self.store_chunks(jobs, limit, out);
+    pub(crate) fn finish_batch(&mut self, now: Timestamp, jobs: &mut Jobs, out: &mut Outbox) {
+        self.store_chunks(jobs, out);
         self.store_positions(jobs, out);
         self.batches += 1;
         self.is_storing = true;
@@ -216,9 +213,9 @@ impl ProgressStore {
     }
 
     /// Puts the records of the backlog into `out`. Call this before the positions are encoded.
-    fn store_chunks(&mut self, jobs: &mut Jobs, limit: &Limit, out: &mut Outbox) {
+    fn store_chunks(&mut self, jobs: &mut Jobs, out: &mut Outbox) {
         out.saved.append(&mut self.chunks.repairs);
-        let saves_all = std::mem::take(&mut self.saves_all) && limit.may_save();
+        let saves_all = std::mem::take(&mut self.saves_all);
         // No log has an enqueued job, so each batch saves all of them.
         while saves_all || self.has_unsaved_enqueued() {
             let keys = self.take_unsaved(jobs, true);

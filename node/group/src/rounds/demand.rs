@@ -421,9 +421,7 @@ mod tests {
         demands.handle_answer(
             NodeId(1),
             &Answer {
-                knows_jobs: true,
                 keeps_grants: false,
-                knows_queues: true,
                 admitted: [("g".into(), 300)].into(),
                 room: room(0, 0),
                 shares: Vec::new(),

@@ -115,8 +115,6 @@ impl<G: Gate> Leases<G> {
             shares: Vec::new(),
             limits_in_shares: [].into(),
             records_version: QUEUES_VERSION,
-            knows_jobs: false,
-            knows_queues: false,
         }
     }
 

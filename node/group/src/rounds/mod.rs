@@ -10,7 +10,6 @@ mod debt;
 mod demand;
 mod leases;
 mod share;
-mod versions;
 
 use std::collections::BTreeMap;
 
@@ -26,7 +25,6 @@ pub(crate) use self::demand::Rejects;
 pub(crate) use self::demand::{limit_for, working_bytes};
 pub use self::leases::{Gate, LEASE, Leases};
 pub use self::share::{GroupShare, ShareRoom};
-pub use self::versions::{Support, Versions};
 
 /// The allowances of one node's groups for another node.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize, Debug)]
@@ -38,7 +36,7 @@ pub struct Round {
     grants: Vec<Grant>,
     /// The groups whose gates must end, each with its coordinator's epoch.
     closed: Vec<(String, u64)>,
-    /// Nodes before 0.7.0 neither send nor read this.
+    /// `None` until [`Sent::shorten`] has placed the round among those to its receiver.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     series: Option<Series>,
 }
@@ -91,11 +89,10 @@ pub struct Answer {
     /// For each group: the bytes that its gate has admitted since the previous round, unless they are 0.
     admitted: BTreeMap<String, u64>,
     /// Whether the node has all grants of the round, so that the next one may carry only [changes](changes).
-    #[serde(default)]
     keeps_grants: bool,
     /// The node's memory for groups.
     pub room: NodeRoom,
-    /// The shares of users at the node. Broky 0.5 has none.
+    /// The shares of users at the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shares: Vec<ShareRoom>,
     /// For each large group in a share: the size to which it may grow. Its coordinator cannot derive that from `shares`,
@@ -105,13 +102,6 @@ pub struct Answer {
     /// For each user with a share: the number of [rivals](share) among the gates of all coordinators.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     rivals: BTreeMap<u64, usize>,
-    /// The highest version of records that the node reads. Broky 0.3 sends none.
-    #[serde(default)]
-    pub records_version: u32,
-    /// Whether the node has found [`Support::All`].
-    #[serde(default)]
-    pub knows_jobs: bool,
-    /// The same for enqueued jobs and rates.
-    #[serde(default)]
-    pub knows_queues: bool,
+    /// The highest version of records that the node reads. A node of 0.7.0 needs it until its cluster has a feature level.
+    records_version: u32,
 }

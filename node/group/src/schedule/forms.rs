@@ -1,7 +1,6 @@
 //! Rewrites the cron expressions of other schedulers into the form that a group stores.
 //!
-//! **Invariant:** broky 0.5 can read each stored form, and a schedule that it accepts stays unchanged. So any coordinator can
-//! continue a schedule, and setting a stored schedule again changes nothing.
+//! **Invariant:** a stored form passes unchanged. So setting a stored schedule again changes nothing.
 //!
 //! Invalid parts pass unchanged, and the parser names their fault.
 

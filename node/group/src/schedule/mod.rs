@@ -57,8 +57,6 @@ pub(crate) enum ScheduleError {
     Zone(String),
     #[error("the cron expression has the zone {inner:?}, but the schedule has {outer:?}; give only one")]
     TwoZones { inner: String, outer: String },
-    #[error("an older node lacks the time zone {0:?}; upgrade all nodes first")]
-    NewZone(String),
     #[error("the cron expression matches no time in the next eight years")]
     Never,
 }

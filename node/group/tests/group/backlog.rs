@@ -66,19 +66,6 @@ fn crowded_group_saves_at_once_and_reads_on() {
 }
 
 #[test]
-fn group_saves_nothing_while_a_node_cannot_read_chunks() {
-    let mut coordinator = Coordinator::new(&[]);
-    coordinator.group.set_room(Room { may_save: false, backlog_bytes: 1_000, ..Room::default() });
-    coordinator.push_many(10, 200);
-    coordinator.save();
-    assert!(coordinator.store.backlog.is_empty());
-    assert_eq!((coordinator.group.stats().messages_held, coordinator.group.stop()), (10, Some(Stop::Backlog)));
-    coordinator.group.set_room(Room::default());
-    coordinator.save();
-    assert_eq!(saved(&coordinator.store).len(), 10);
-}
-
-#[test]
 fn next_coordinator_delivers_saved_messages_without_the_log() {
     let mut coordinator = Coordinator::new(&[]);
     coordinator.push_many(3_000, 1_000);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use broky_group::{
     Action, CallId, Clock, Coordinator, Demands, GroupName, GroupShare, Host, Options, Patterns, Settings, ShareRoom,
-    Support, Ticket, Weighed,
+    Ticket, Weighed,
 };
 use broky_proto::error::Refusal;
 use broky_proto::frame::{self, PREFIX_LEN};
@@ -16,7 +16,7 @@ use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::start::Start;
 use broky_proto::v1::{
     ConsumeRequest, ConsumeResponse, Cursor, Delivery, ErrorCode, GroupAction, GroupChange, Heartbeat, JobState,
-    JobsAction, JobsRequest, JobsResponse, Message, NewJob, PushRequest, PushResponse, Rights,
+    JobsAction, JobsRequest, JobsResponse, Join, Message, NewJob, PushRequest, PushResponse, Rights,
 };
 use broky_records::{Action as Records, Lead, NodeRoom, ShardView, Value, WorkerAddress};
 use bytes::Bytes;
@@ -213,7 +213,30 @@ fn new_patterns_wait_until_the_group_has_passed_all_earlier_messages() {
     assert_eq!(driver.resumed, (vec!["new".into()], 7), "the next coordinator has the same position");
 }
 
+#[test]
+fn member_without_rights_joins_only_with_the_present_patterns() {
+    let mut driver = Driver::with_jobs(Message::default());
+    assert_eq!(driver.join_without_rights(&[]), Err(ErrorCode::BadPattern));
+    assert_eq!(driver.join_without_rights(&["q"]), Ok(()));
+
+    let call = driver.update_patterns("new");
+    for _ in 0..10 {
+        driver.run();
+        driver.pass(SECOND / 100);
+    }
+    driver.answer(call).unwrap();
+    assert_eq!(driver.join_without_rights(&["q"]), Err(ErrorCode::GroupMismatch));
+}
+
 impl Driver {
+    fn join_without_rights(&mut self, patterns: &[&'static str]) -> Result<(), ErrorCode> {
+        let patterns = patterns.iter().copied().map(Bytes::from).collect();
+        let join = Join { group: "q".to_owned(), member_id: 1, credit: 1, patterns, ..Join::default() };
+        let first = ConsumeRequest { request: Some(Request::Join(join)) }.encode_to_vec();
+        let call = self.coordinator.open_call(&mut self.node, Weighed::new(first.into()).unwrap(), &mut self.out);
+        self.answer(call.unwrap()).map(drop)
+    }
+
     fn update_patterns(&mut self, pattern: &'static str) -> CallId {
         let change = GroupChange {
             group: "q".to_owned(),
@@ -383,26 +406,6 @@ impl Host for Node {
     fn patterns(&self) -> &dyn Patterns {
         self
     }
-    fn is_upgraded(&self) -> bool {
-        true
-    }
-    fn knows_tables(&self) -> bool {
-        true
-    }
-    fn knows_jobs(&self) -> Support {
-        Support::All
-    }
-    fn knows_queues(&self) -> Support {
-        Support::All
-    }
-    fn knows_fair(&self) -> bool {
-        true
-    }
-
-    fn knows_workers(&self) -> bool {
-        true
-    }
-
     fn lost_groups(&self) -> Vec<GroupName> {
         Vec::new()
     }

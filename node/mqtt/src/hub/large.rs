@@ -21,7 +21,7 @@ impl Hub {
         let is_large =
             |(stored, _): &&(&[u8], Fields)| (COPIED_BYTES_MAX + 1..=MESSAGE_BYTES_MAX).contains(&stored.len());
         let mut large = messages.iter().filter(is_large).peekable();
-        if self.common.holder.is_none() || large.peek().is_none() || !cx.node.cluster().knows_bodies() {
+        if self.common.holder.is_none() || large.peek().is_none() {
             return;
         }
         for (stored, fields) in large {

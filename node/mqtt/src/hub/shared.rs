@@ -145,7 +145,7 @@ impl MqttSession {
         if split_shared(text).is_some() {
             let mut join = join_of(self.publisher, text, serial, 0);
             join.subscription.iter_mut().for_each(|it| it.has_ended = true);
-            // Without patterns, the call creates no group. Without credit, an older coordinator refuses it.
+            // Without patterns, the call creates no group.
             let join = Join { patterns: Vec::new(), credit: 0, ..join };
             if hub.changes.host.is_some() { hub.endings.push(join) } else { call_once(cx, None, join) }
         }

@@ -138,10 +138,6 @@ impl Node for Stub {
 }
 
 impl Cluster for Stub {
-    fn knows_bodies(&self) -> bool {
-        true
-    }
-
     fn figures(&self) -> Figures {
         Figures { uptime: self.now.since(Timestamp(0)), ..Figures::default() }
     }

@@ -16,12 +16,7 @@ pub(super) const SESSIONS_MAX: usize = 1_000;
 impl Admin {
     /// The largest selected sessions of all nodes.
     pub(crate) async fn all_mqtt_sessions(self: &Arc<Self>, selection: Selection) -> MqttSessions {
-        // Broky 0.4 knows only the first question.
-        let question = if selection == Selection::default() {
-            Question::MqttSessions
-        } else {
-            Question::FindMqttSessions(selection)
-        };
+        let question = Question::FindMqttSessions(selection);
         let mut all = MqttSessions::default();
         for (node, answer) in self.ask_all(&question).await {
             all.merge(&node, answer, SESSIONS_MAX);

@@ -14,9 +14,10 @@ use super::read::Messages;
 use super::status::{ok_trailers, violation};
 use crate::worker::Session;
 
+/// Always succeeds. Clients of 0.7.0 call this before their first delayed or conditional push.
 pub(super) async fn upgraded(session: Session, request: Request<Received>) -> Result<ServerBody, Refusal> {
     let UpgradedRequest {} = read(&session, request).await?;
-    session.check_upgraded().await.map(|()| answer(&UpgradedResponse {}))
+    Ok(answer(&UpgradedResponse {}))
 }
 
 pub(super) async fn responders(session: Session, request: Request<Received>) -> Result<ServerBody, Refusal> {

@@ -145,7 +145,7 @@ pub(crate) fn chunks(action: JobsAction, response: ConsumeResponse) -> impl Iter
     let mut end = Some("]}\n");
     match action {
         JobsAction::Take => {
-            // An older coordinator sends no definition.
+            // A take without jobs has no definition.
             if let Some(definition) = &response.definition {
                 member::write_limits(&mut json, definition);
             }

@@ -162,12 +162,7 @@ pub(super) async fn push(
     let body = read_body(session, body, too_large).await?;
     let retry_key = repeats.retry_key(session, Kind::Http, body.len()).await?;
     let mut batch = Batch::new(session, trace_of(headers), retry_key);
-    // The body counts for the batch during the next wait.
-    messages(body.clone(), &mut batch)?;
-    if batch.has_terms() {
-        session.check_upgraded().await?;
-    }
-    drop(body);
+    messages(body, &mut batch)?;
     let ((ProducerId(producer_id), Sequence(sequence)), other_form) = repeats.numbers(batch.retry_key());
     let request = batch.finish(&PushRequest { producer_id, sequence, want_positions: true, ..PushRequest::default() });
     let Repeats::BySequence { producer, .. } = repeats else { return turn.push(request, other_form).await };

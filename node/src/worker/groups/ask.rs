@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 use std::time::{Duration, Instant};
 
-use broky_group::{First, GroupName, group_name, not_upgraded, vbucket_of};
+use broky_group::{First, GroupName, group_name, vbucket_of};
 use broky_proto::error::Refusal;
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::v1::consume_request::Request;
@@ -54,7 +54,6 @@ impl Driver {
     /// Repeats the request while the coordinator changes. That is safe, if an enqueue or a cancellation has a caller's id.
     async fn ask_jobs(&self, request: JobsRequest) -> Result<ConsumeResponse, Refusal> {
         let name = group_name(&request.group)?;
-        self.0.hub.await_jobs().await?;
         let begun = Instant::now();
         let mut failed_at = None;
         loop {
@@ -91,23 +90,7 @@ impl Driver {
                 format!("group {name}: the coordinator has not confirmed the change; retry"),
             )
         };
-        let framed = response.ok_or_else(unknown)?.map_err(|error| match error.code {
-            ErrorCode::ProtocolViolation => not_upgraded(name),
-            // An older node takes a newer action or option for a mistake.
-            ErrorCode::Malformed
-                if [
-                    "has no known action",
-                    "unknown group option `rate`",
-                    "unknown group option `time_limit_ms`",
-                    "unknown group option `fair`",
-                ]
-                .iter()
-                .any(|it| error.reason.ends_with(it)) =>
-            {
-                not_upgraded(name)
-            }
-            _ => error,
-        })?;
+        let framed = response.ok_or_else(unknown)??;
         ConsumeResponse::decode(framed.slice(PREFIX_LEN..)).map_err(|_| unknown())
     }
 }

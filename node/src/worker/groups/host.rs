@@ -1,12 +1,11 @@
 //! Answers the questions of a coordinator about its node.
 
 use broky_control::ClusterTime;
-use broky_group::{Clock, Demands, GroupName, GroupShare, Host, Options, Patterns, Support, Zones, vbucket_of};
+use broky_group::{Clock, Demands, GroupName, GroupShare, Host, Options, Patterns, Zones, vbucket_of};
 use broky_host::group::{NodePatterns, share_of};
 use broky_host::shard_view::MappedShard;
 use broky_proto::id::VBucketId;
 use broky_records::ShardView;
-use broky_ring::level::Level;
 
 use crate::backlogs::Hub;
 use crate::facts::zones::is_old_zone;
@@ -38,10 +37,6 @@ impl Host for WorkerHost<'_> {
         Zones::new(self.hub.zones.clone())
     }
 
-    fn may_store_zone(&self, name: &str) -> bool {
-        is_old_zone(name) || self.shard.1.level() >= Level::WORKERS
-    }
-
     fn shard(&self) -> &dyn ShardView {
         self.shard
     }
@@ -56,30 +51,6 @@ impl Host for WorkerHost<'_> {
 
     fn patterns(&self) -> &dyn Patterns {
         &NodePatterns
-    }
-
-    fn is_upgraded(&self) -> bool {
-        self.hub.is_upgraded()
-    }
-
-    fn knows_tables(&self) -> bool {
-        self.hub.knows_tables()
-    }
-
-    fn knows_jobs(&self) -> Support {
-        self.hub.knows_jobs()
-    }
-
-    fn knows_queues(&self) -> Support {
-        self.hub.knows_queues()
-    }
-
-    fn knows_fair(&self) -> bool {
-        self.shard.1.level() >= Level::SHARING
-    }
-
-    fn knows_workers(&self) -> bool {
-        self.shard.1.level() >= Level::WORKERS
     }
 
     fn lost_groups(&self) -> Vec<GroupName> {

@@ -57,7 +57,6 @@ async fn with_driver(test: impl AsyncFnOnce(ClusterState, Driver)) {
     let run = async {
         let mut state = ClusterState::new();
         let driver = Groups::of(&found(&mut state, Access::open()));
-        driver.0.hub.assume_upgraded();
         spawn(driver.clone().run());
         test(state, driver).await;
     };

@@ -14,7 +14,6 @@ use std::task::Waker;
 use std::time::Duration;
 
 use atomic_refcell::{AtomicRef, AtomicRefCell};
-use broky_group::Support;
 use broky_host::mqtt::ShardNode;
 use broky_host::shard_view::MappedShard;
 use broky_mqtt::{
@@ -185,11 +184,6 @@ impl Driver {
 }
 
 impl Cluster for Driver {
-    /// Queues and stored bodies belong to the same release.
-    fn knows_bodies(&self) -> bool {
-        self.0.hub.knows_queues() == Support::All
-    }
-
     fn figures(&self) -> Figures {
         self.0.mqtt.traffic.figures()
     }

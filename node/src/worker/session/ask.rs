@@ -113,11 +113,6 @@ impl Session {
         Some(Audit::new(self.user.full_name(), self.worker.clients.address(self.connection), &call))
     }
 
-    /// Checks that all nodes know the terms of messages. Gives them some time to answer.
-    pub(crate) async fn check_upgraded(&self) -> Result<(), Refusal> {
-        self.worker.hub.await_jobs().await
-    }
-
     /// Whether a request certainly has no responder.
     pub(crate) async fn lacks_responders(&self, request: RespondersRequest) -> Result<bool, Refusal> {
         let RespondersRequest { key, key_partition, age_ms, groups_only } = request;

@@ -5,13 +5,12 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use atomic_refcell::AtomicRefCell;
-use broky_group::{First, Weighed, farewell, group_name, not_upgraded};
+use broky_group::{First, Weighed, farewell, group_name};
 use broky_proto::error::Refusal;
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::{ConsumeResponse, ErrorCode, JobsAction, Join};
-use broky_ring::level::Level;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
@@ -170,16 +169,11 @@ async fn join(
         First::Join(join) => {
             let group = group_name(&join.group)?;
             access.check_join(user, &join)?;
-            // An older coordinator would call the join malformed.
-            if join.is_taker && worker.peers.map().level() < Level::WORKERS {
-                return Err(not_upgraded(&group));
-            }
             let name = if join.name.is_empty() { agent.to_owned() } else { join.name };
             (group, Request::Join(Join { name, rights, subscription: None, ..join }))
         }
         First::Jobs(jobs) => {
             let jobs = session.admit(jobs).await?;
-            worker.hub.await_jobs().await?;
             (group_name(&jobs.group)?, Request::Jobs(jobs))
         }
         First::Change(change) => (group_name(&change.group)?, Request::Change(session.admit_change(change)?)),

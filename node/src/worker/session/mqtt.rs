@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use broky_mqtt::codec::{Connect, Fault, Reason};
-use broky_mqtt::{Cluster as _, ConnectionId, Input, Output, User as _};
+use broky_mqtt::{ConnectionId, Input, Output};
 use broky_proto::error::CUT_OFF_REASON;
 use broky_proto::v1::ErrorCode;
 use ring::rand::{SystemRandom, generate};
@@ -33,8 +33,6 @@ impl Session {
             return Err(Reason::UNAVAILABLE.because(CUT_OFF_REASON));
         }
         let end = self.call_end();
-        let upgraded = self.worker.hub.await_jobs().await;
-        upgraded.map_err(|_| Reason::UNAVAILABLE.because("a node is older than 0.4.0, or does not answer"))?;
         let random = || generate(&SystemRandom::new()).map(|bytes| u128::from_le_bytes(bytes.expose()));
         let (Ok(one), Ok(other)) = (random(), random()) else {
             return Err(Reason::UNAVAILABLE.because("the system gives no random numbers"));
@@ -46,11 +44,6 @@ impl Session {
             gauge.note_pushed(user, || bytes, &[topic], |topic| (topic.as_bytes(), bytes))
         });
         let driver = Mqtt::of(&self.worker);
-        // An older host would not check each message.
-        if user.has_topic_rules() && !driver.knows_bodies() {
-            return Err(Reason::UNAVAILABLE
-                .because("rules for topics need 0.5.0 at all nodes, but a node is older or does not answer"));
-        }
         let id = driver.tell(|broker, node| broker.connect(node, connect, Box::new(user), [one, other]));
         self.worker.mqtt.set_waker(id, Some(waker));
         let mut call = MqttCall { end, session: self, driver, id, pause: None };

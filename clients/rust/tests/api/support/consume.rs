@@ -5,7 +5,8 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use broky_group::{
-    Group, GroupName, Held, Incoming, Join, MemberId, Nack, Options, Outbox, Progress, Roster, Session, Start,
+    BacklogRecord, Group, GroupName, Held, Incoming, Join, MemberId, Nack, Options, Outbox, Progress, Roster, Session,
+    Start,
 };
 use broky_proto::frame::encode;
 use broky_proto::id::{Epoch, Lineage, Offset, Token, VBucketId};
@@ -36,6 +37,7 @@ pub(crate) struct Coordinator {
     members: HashMap<MemberId, (usize, mpsc::UnboundedSender<ConsumeResponse>)>,
     roster: Roster,
     progress: HashMap<VBucketId, Progress>,
+    backlog: Vec<BacklogRecord>,
     /// Whether new records are lost. A later coordinator then lacks the last settlements.
     pub(crate) loses_records: bool,
     /// The value of `Joined.lineage`.
@@ -48,11 +50,6 @@ pub(crate) fn clock() -> broky_group::Clock {
     broky_group::Clock { now: now(), unix_ns: 0, cluster_ns: 0, calendar_ns: 0 }
 }
 
-/// The mock keeps its whole log, so its group saves no messages.
-fn room() -> broky_group::Room {
-    broky_group::Room { may_save: false, ..broky_group::Room::default() }
-}
-
 fn now() -> Timestamp {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     Timestamp(1).plus(START.elapsed())
@@ -62,7 +59,6 @@ impl Coordinator {
     fn new(options: Options, patterns: Vec<Bytes>, state: &State) -> Self {
         let is_live = options.start() == Start::Live;
         let mut group = Group::new(clock(), Epoch(1), options);
-        group.set_room(room());
         for vbucket in 0..u16::try_from(VBUCKETS).unwrap() {
             let start = if is_live { state.log.next(vbucket) } else { 0 };
             group.handle_cursor(VBucketId(vbucket), Lineage(LINEAGE), Offset(start));
@@ -74,6 +70,7 @@ impl Coordinator {
             members: HashMap::new(),
             roster: Roster::default(),
             progress: HashMap::new(),
+            backlog: Vec::new(),
             loses_records: false,
             lineage: Some(0),
             dead_letters: Vec::new(),
@@ -83,8 +80,8 @@ impl Coordinator {
     /// Replaces the coordinator by one that knows only the stored records. The streams of the members end.
     pub(crate) fn fail_over(&mut self) {
         let epoch = Epoch(self.group.epoch().0 + 1);
-        self.group = Group::take_over(clock(), epoch, self.roster.clone(), self.progress.clone(), &[]).unwrap();
-        self.group.set_room(room());
+        self.group =
+            Group::take_over(clock(), epoch, self.roster.clone(), self.progress.clone(), &self.backlog).unwrap();
         self.members.clear();
         self.read = 0;
         self.loses_records = false;
@@ -131,6 +128,7 @@ impl Coordinator {
     }
 
     fn carry_out(&mut self, out: Outbox) {
+        let is_stored = out.has_records();
         let mut responses: HashMap<MemberId, ConsumeResponse> = HashMap::new();
         for assignment in out.assignments {
             let response = responses.entry(assignment.member).or_default();
@@ -152,8 +150,13 @@ impl Coordinator {
                 let _ = stream.send(response);
             }
         }
-        let is_stored = out.roster.is_some() || !out.progress.is_empty();
         if !self.loses_records {
+            for record in out.saved.into_iter().chain(out.settled) {
+                self.backlog.retain(|stored| stored.name != record.name);
+                if !record.payload.is_empty() {
+                    self.backlog.push(record);
+                }
+            }
             self.progress.extend(out.progress);
             self.roster = out.roster.unwrap_or_else(|| self.roster.clone());
         }

@@ -157,7 +157,6 @@ impl World {
             cluster_ns: self.cluster_clock(at),
             calendar_ns: self.calendar_clock(at),
         };
-        let knows_tables = self.nodes[at.node].life > 1 || !self.has_older_nodes();
         let traffic_bytes = self.checks.coverage.acked * (self.options.payload_bytes + MESSAGE_OVERHEAD_BYTES);
         let process = self.nodes[at.node].process.as_mut().unwrap();
         let worker = &mut process.workers[usize::from(at.shard)];
@@ -183,7 +182,7 @@ impl World {
             broken: Ok(()),
         };
         let shard = SimShard { real: MappedShard(&worker.shard, &worker.map), is_small: self.options.has_desk() };
-        let mut host = SimHost { clock, knows_tables, shard, demands: &mut process.rounds_of_groups.demands, observer };
+        let mut host = SimHost { clock, shard, demands: &mut process.rounds_of_groups.demands, observer };
         let mut out = Vec::new();
         let result = input(coordinator, &mut host, &mut out);
         let (sound, next) = (host.observer.broken, coordinator.next_timeout());

@@ -1,7 +1,6 @@
-//! Answers the questions of a coordinator about its simulated node. All nodes have the same version, and none has a data
-//! directory.
+//! Answers the questions of a coordinator about its simulated node. No node has a data directory.
 
-use broky_group::{Clock, Demands, Group, GroupName, GroupShare, Host, Options, Patterns, Step, Support};
+use broky_group::{Clock, Demands, Group, GroupName, GroupShare, Host, Options, Patterns, Step};
 use broky_host::group::{NodePatterns, share_of};
 use broky_host::shard_view::MappedShard;
 use broky_proto::id::{ClusterId, MapVersion, Offset, VBucketCount, VBucketId};
@@ -13,7 +12,6 @@ use crate::sim::desk;
 
 pub(super) struct SimHost<'a> {
     pub(super) clock: Clock,
-    pub(super) knows_tables: bool,
     pub(super) shard: SimShard<'a>,
     pub(super) demands: &'a mut Demands,
     pub(super) observer: Observer<'a>,
@@ -41,30 +39,6 @@ impl Host for SimHost<'_> {
 
     fn patterns(&self) -> &dyn Patterns {
         &NodePatterns
-    }
-
-    fn is_upgraded(&self) -> bool {
-        true
-    }
-
-    fn knows_tables(&self) -> bool {
-        self.knows_tables
-    }
-
-    fn knows_jobs(&self) -> Support {
-        if self.knows_tables { Support::All } else { Support::Partial }
-    }
-
-    fn knows_queues(&self) -> Support {
-        self.knows_jobs()
-    }
-
-    fn knows_fair(&self) -> bool {
-        true
-    }
-
-    fn knows_workers(&self) -> bool {
-        self.knows_tables
     }
 
     fn lost_groups(&self) -> Vec<GroupName> {

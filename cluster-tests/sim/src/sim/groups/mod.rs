@@ -120,23 +120,13 @@ impl World {
         (0..(self.options.groups + idle).min(10)).for_each(|number| self.add_group(number >= self.options.groups));
     }
 
-    /// Whether the first processes store pages, as in a cluster with an older node.
-    fn has_older_nodes(&self) -> bool {
-        let options = &self.options;
-        let needs_jobs = options.shop_every_ms + options.mqtt_clients > 0
-            || options.has_crew()
-            || options.has_teams()
-            || options.has_desk();
-        !options.seed.is_multiple_of(2) && !needs_jobs
-    }
-
     /// Adds a consumer group and its members.
     fn add_group(&mut self, is_idle: bool) {
         let group = self.groups.all.len();
         let (mut spec, tag) =
             Spec::draw(group, is_idle, &mut self.groups.rng, self.vbuckets, self.options.reject_per_mille);
-        // Every third group must outlast the time after which the others end. Older nodes refuse `idle_ms`.
-        let is_temporary = group % 3 != 2 && !self.has_older_nodes();
+        // Every third group must outlast the time after which the others end.
+        let is_temporary = group % 3 != 2;
         spec.idle = is_temporary.then(|| Duration::from_millis(self.options.group_idle_ms));
         self.checks.groups.add(tag, spec.vbucket, spec.idle);
         self.groups.all.push(spec);

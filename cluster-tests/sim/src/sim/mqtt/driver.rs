@@ -15,7 +15,7 @@ use broky_shard::Shard;
 use bytes::Bytes;
 
 use super::channels::Socket;
-use super::node::{Crowded, Versions};
+use super::node::{Crowded, QuietCluster};
 use crate::sim::metadata::CLUSTER;
 use crate::sim::records;
 use crate::sim::streams::{Item, Side, StreamId};
@@ -24,7 +24,6 @@ use crate::sim::world::{Event, World};
 
 /// The shortest wait for a turn. Other inputs can arrive meanwhile.
 const TURN_MIN: Duration = Duration::from_micros(20);
-const UPGRADE_TIME: Duration = Duration::from_secs(3);
 
 pub(in crate::sim) struct Driver {
     pub(super) broker: Broker,
@@ -75,14 +74,11 @@ impl World {
         // Full memory is a fault like others, and ends with them.
         let share_bytes =
             usize::try_from(self.options.mqtt_room_bytes).ok().filter(|it| *it > 0 && !self.nemesis.is_calm);
-        // With some seeds, the first messages are stored as in a cluster with an older node.
-        let knows_bodies =
-            !self.options.seed.is_multiple_of(4) || self.schedule.now().since(Timestamp(0)) > UPGRADE_TIME;
         let node = &mut self.nodes[at.node];
         let worker = &mut node.process.as_mut().unwrap().workers[usize::from(at.shard)];
         let Driver { broker, turn_at, .. } = worker.mqtt.as_mut().unwrap();
         let shard = &Crowded { shard: MappedShard(&worker.shard, &worker.map), share_bytes };
-        let cluster = &Versions { knows_bodies };
+        let cluster = &QuietCluster;
         let result = input(broker, &ShardNode { shard, map: &worker.map, cluster, now, cluster_ns: &|| cluster_ns });
         let next = if broker.has_work() || !broker.actions().is_empty() { Some(now) } else { broker.next_timeout() };
         let next = next.map(|next| self.schedule.now().plus(node.clock.takes(next.since(now)).max(TURN_MIN)));

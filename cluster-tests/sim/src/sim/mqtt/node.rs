@@ -16,9 +16,8 @@ pub(super) struct Crowded<'a> {
     pub(super) share_bytes: Option<usize>,
 }
 
-pub(super) struct Versions {
-    pub(super) knows_bodies: bool,
-}
+/// Has no figures, and removes no user.
+pub(super) struct QuietCluster;
 
 /// May push to all topics. The node's own code judges its other requests.
 pub(super) struct Reader(pub(super) Box<dyn User>);
@@ -74,11 +73,7 @@ impl ShardView for Crowded<'_> {
     }
 }
 
-impl Cluster for Versions {
-    fn knows_bodies(&self) -> bool {
-        self.knows_bodies
-    }
-
+impl Cluster for QuietCluster {
     fn figures(&self) -> Figures {
         Figures::default()
     }
