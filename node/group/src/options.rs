@@ -20,8 +20,8 @@ const DEADLINE_MS_MIN: u64 = 10;
 const DEADLINE_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
 const TIME_LIMIT_MS_MAX: u64 = 30 * DEADLINE_MS_MAX;
 const BACKOFF_MAX_DEFAULT: Duration = Duration::from_secs(30);
-/// Broky 0.3 knows this many options, and refuses other names.
-const RELEASED_OPTIONS: usize = 7;
+/// A definition always lists this many of [`Options::values`].
+const LISTED_OPTIONS: usize = 7;
 const NO_RATE: &str = "none";
 const FAIR_LIMIT_MAX: u32 = 1_000_000;
 /// An error shows at most this many bytes of the patterns or key_partitions.
@@ -376,12 +376,12 @@ impl Options {
         ]
     }
 
-    /// Like [`Options::values`], for records and members. Omits the newer options while they have their
-    /// defaults, so that older nodes can run the group.
-    pub(crate) fn portable_values(&self) -> impl Iterator<Item = (&'static str, String)> {
+    /// Like [`Options::values`], for records and members. Adds `idle_ms`, and omits the backoff, the rate, the time
+    /// limit and `fair` while the group does not use them.
+    pub(crate) fn short_values(&self) -> impl Iterator<Item = (&'static str, String)> {
         self.values()
             .into_iter()
-            .take(if self.has_own_backoff() { RELEASED_OPTIONS + 2 } else { RELEASED_OPTIONS })
+            .take(if self.has_own_backoff() { LISTED_OPTIONS + 2 } else { LISTED_OPTIONS })
             .chain(self.rate.map(|rate| ("rate", rate.to_string())))
             .chain(self.time_limit.map(|limit| ("time_limit_ms", limit.as_millis().to_string())))
             .chain((self.fair != Fair::Off).then(|| ("fair", self.fair.to_string())))

@@ -6,7 +6,7 @@
 //! | `!system/group/NAME/roster` | the options and members |
 //! | `!system/group/NAME/progress/N` | the positions in 32 vbuckets, from vbucket `32 * N` on |
 //! | `!system/group/NAME/progress/table` | the offsets in the vbuckets that no `progress/N` has: see [`super::positions`] |
-//! | `!system/group/NAME/progress/clock` | the group's own clock, and its time without members. Broky 0.3 reads it as an empty list of positions |
+//! | `!system/group/NAME/progress/clock` | the group's own clock, and its time without members |
 //! | `!system/group/NAME/jobs/N` | saved messages of the backlog |
 //! | `!system/group/NAME/states/N` | which of these messages are settled, or have failed |
 //! | `!system/group/NAME/ended` | a deleted group has lost messages, and the next group of its name must report that |

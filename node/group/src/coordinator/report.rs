@@ -135,7 +135,7 @@ impl GroupReport {
     fn of_idle(name: String, options: &Options) -> Self {
         let patterns = options.patterns().iter().take(PATTERNS_SHOWN);
         // Only the second list has `idle_ms`.
-        let values = options.values().into_iter().chain(options.portable_values());
+        let values = options.values().into_iter().chain(options.short_values());
         Self {
             name,
             patterns: patterns.map(|pattern| String::from_utf8_lossy(pattern).into_owned()).collect(),

@@ -49,7 +49,7 @@ pub(super) fn definition(group: &Group) -> GroupDefinition {
     GroupDefinition {
         patterns: options.patterns().to_vec(),
         key_partitions: options.key_partitions().to_vec(),
-        options: options.portable_values().map(|(name, value)| (name.to_owned(), value)).collect(),
+        options: options.short_values().map(|(name, value)| (name.to_owned(), value)).collect(),
         seeks: group.timeline().seeks,
     }
 }

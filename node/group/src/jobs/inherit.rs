@@ -55,8 +55,8 @@ impl Jobs {
         (mark != Mark::default()).then_some(mark)
     }
 
-    /// Applies the stored mark of a job at a new coordinator. Returns whether the mark has the end of a delay or lease.
-    pub(crate) fn restore_mark(&mut self, key: Key<Job>, mark: Mark, own_clock: Clock) -> bool {
+    /// Applies the stored mark of a job at a new coordinator.
+    pub(crate) fn restore_mark(&mut self, key: Key<Job>, mark: Mark, own_clock: Clock) {
         let job = &mut self.all[key];
         job.failures = mark.failures;
         job.suspicions = mark.suspicions;
@@ -73,18 +73,17 @@ impl Jobs {
         job.is_inherited = true;
         if mark.lease != 0 && Bug::ForgetLeases.is_planted() {
             job.lease = 0;
-            return false;
+            return;
         }
         job.lease = mark.lease;
         let due_unix_ns = i64::try_from(mark.due_unix_ms).unwrap_or_default().saturating_mul(NS_PER_MS);
         if due_unix_ns == 0 {
-            return false;
+            return;
         }
         let ended_lease = (job.lease != 0).then_some(own_clock.now);
         if let Some(until) = own_clock.time_at(due_unix_ns).or(ended_lease) {
             self.set_unread_delay(key, until);
         }
-        true
     }
 
     /// Adds a saved job at a new coordinator. The body is empty when only a member had it.

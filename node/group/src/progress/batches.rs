@@ -195,7 +195,6 @@ impl ProgressStore {
                 self.vbuckets.resting(id).map(|(lineage, end)| Progress { lineage, end, gap, ..Progress::default() })?
             }
         };
-        progress.needs_backlog = !self.chunks.is_empty();
         if Bug::StoreBeforeSettled.is_planted() {
             progress.unsettled.clear();
         }

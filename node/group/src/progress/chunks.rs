@@ -93,10 +93,6 @@ impl Chunks {
         self.dirty.shrink_to_fit();
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.all.len() == 0
-    }
-
     pub(super) fn is_dirty(&self) -> bool {
         !self.dirty.is_empty() || !self.repairs.is_empty()
     }

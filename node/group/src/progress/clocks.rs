@@ -8,9 +8,6 @@
 //!
 //! The time without members does not run meanwhile. Otherwise a long stop would end groups before their members could
 //! return.
-//!
-//! Broky 0.3 reads the ends of delays as times of the wall clock. So a group without stored delays returns to the wall
-//! clock at each failover.
 
 use std::time::Duration;
 
@@ -41,9 +38,6 @@ impl ProgressStore {
     /// Follows [`ProgressStore::restore`]. `idle` is the stored time without members.
     pub(crate) fn continue_clocks(&mut self, wall: Clock, idle: Duration) {
         self.idle = (self.timeline.idle_since != 0).then_some((wall.now, idle));
-        if !self.has_found_delays {
-            self.own_clock = wall;
-        }
     }
 
     /// When [`ProgressStore::refresh_clock`] has work for a group without members and jobs.

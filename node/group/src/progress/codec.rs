@@ -71,7 +71,7 @@ struct StatesRecord {
     failed: Vec<u64>,
     #[prost(string, repeated, tag = "5")]
     errors: Vec<String>,
-    /// Their members, like `errors`, and their times. Broky 0.5 ignores both.
+    /// Their members, like `errors`, and their times. Records of 0.5.0 and older lack both.
     #[prost(string, repeated, tag = "6")]
     failed_by: Vec<String>,
     #[prost(uint64, repeated, tag = "7")]

@@ -62,8 +62,6 @@ pub(crate) struct ProgressStore {
 
     /// One reading of the group's own clock: see [`clocks`].
     own_clock: Clock,
-    /// Whether the records from which the group has started have the end of a delay.
-    has_found_delays: bool,
     /// While the group has no members: a time, and how long it has had none by then.
     idle: Option<(Timestamp, Duration)>,
     /// When the group last stored a reading of its own clock.

@@ -141,7 +141,7 @@ impl SavedJobs {
             state if offset < state.next => state.restore(offset, key),
             state => state.expect(offset, key),
         }
-        progress.has_found_delays |= jobs.restore_mark(key, mark, progress.own_clock);
+        jobs.restore_mark(key, mark, progress.own_clock);
         // The backlog gets the jobs by their age. Clocks can go back, but a vbucket must keep its order.
         let time = self.previous.filter(|(id, _)| *id == vbucket).map_or(stored_at, |(_, time)| stored_at.max(time));
         self.previous = Some((vbucket, time));
@@ -193,7 +193,7 @@ impl ProgressStore {
         progress.settled.into_iter().for_each(|offset| vbucket.expect_settled(offset));
         for (offset, mark) in progress.marks {
             if let Known::Unsettled(key) = vbucket.find(offset) {
-                self.has_found_delays |= jobs.restore_mark(key, mark, self.own_clock);
+                jobs.restore_mark(key, mark, self.own_clock);
             }
         }
         if let Some(gap) = progress.gap {

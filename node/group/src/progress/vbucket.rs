@@ -293,18 +293,7 @@ impl VBucket {
         let settled = self.expected.range(first..end.max(first)).filter(|(_, job)| job.is_none());
         let settled = settled.map(|(offset, _)| *offset).collect();
         let Self { lineage, kept_end, is_enqueued, .. } = *self;
-        Progress {
-            lineage,
-            end,
-            unsettled,
-            marks,
-            postponed,
-            settled,
-            gap,
-            needs_backlog: false,
-            kept_end,
-            is_enqueued,
-        }
+        Progress { lineage, end, unsettled, marks, postponed, settled, gap, kept_end, is_enqueued }
     }
 
     /// The postponed key_partitions, each with the first offset that the group must still read.

@@ -15,15 +15,13 @@ use thiserror::Error;
 pub use self::roster::{Roster, Timeline};
 use crate::options::OptionError;
 
-/// The version of the records that broky 0.2 reads correctly.
+/// Releases up to 0.7.0 have written this version for groups without saved messages. It has the fields of [`VERSION`].
 const FIRST_VERSION: u32 = 1;
-/// The version of the records that depend on a saved backlog.
+/// The version of rosters, saved messages, and the progress in a log.
 pub(crate) const VERSION: u32 = 2;
-/// The version of a table of positions. Broky 0.4 is the first version that reads it.
-pub const TABLE_VERSION: u32 = 3;
-/// A node that reports this version knows the terms of messages, leases, and dead letters that stay.
-pub(crate) const JOBS_VERSION: u32 = 4;
-/// The version of the progress of enqueued jobs. A node that reports it knows these jobs, and rates. Broky 0.5 is the first.
+/// The version of a table of positions.
+const TABLE_VERSION: u32 = 3;
+/// The version of the progress of enqueued jobs. No record has the version 4.
 pub(crate) const QUEUES_VERSION: u32 = 5;
 /// The maximum number of unsettled messages in one record. A running group never reaches this limit. It prevents a
 /// damaged record from exhausting the memory.
@@ -49,8 +47,6 @@ pub struct Progress {
     pub settled: Vec<Offset>,
     /// Offsets that the group can no longer deliver. The record keeps this gap until a member confirms the gap notice.
     pub gap: Option<Gap>,
-    /// Whether the group has saved messages. A version of broky that does not know them must not use this record.
-    pub needs_backlog: bool,
     /// After a seek: below this offset, saved jobs that wait on purpose count although they are not below [`Progress::floor`].
     pub kept_end: Offset,
     /// Whether this is the progress of the enqueued jobs, and not of a log.
@@ -78,7 +74,7 @@ pub struct Mark {
     pub has_lost_name: bool,
     /// Whether a worker has postponed the message, which has a name.
     pub was_postponed: bool,
-    /// Whether a run has succeeded, and the message only waits for the end of a later one. Broky 0.5 ignores this.
+    /// Whether a run has succeeded, and the message only waits for the end of a later one.
     pub has_succeeded: bool,
     /// The number of a taker's lease. 0 without one.
     pub lease: u32,
@@ -182,7 +178,7 @@ struct ProgressRecords {
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct TableRecord {
-    /// Has only the version. An older node reads this field as in [`ProgressRecords`], and so refuses the table.
+    /// Has only the version, at the place where [`ProgressRecords`] has it. So a reader of pages refuses the table.
     #[prost(message, optional, tag = "1")]
     header: Option<ProgressRecord>,
     /// Three numbers for each run of consecutive vbuckets with one lineage: the first vbucket, their number, and the lineage.
@@ -194,9 +190,7 @@ struct TableRecord {
 }
 
 impl Mark {
-    /// The second number has the suspicions in its lowest byte, then the flags, and then the lease. Broky 0.3 knows only the
-    /// suspicions, so the other fields stay 0 until all nodes are upgraded. The exception is `has_succeeded`: that
-    /// release then runs the message again as a suspect.
+    /// The second number has the suspicions in its lowest byte, then the flags, and then the lease.
     pub(crate) fn to_numbers(self) -> [u64; 3] {
         let flags = u8::from(self.is_dead)
             | u8::from(self.is_released) << 1
@@ -271,18 +265,7 @@ impl Progress {
 
     /// Whether the lineage and the end say everything about the position.
     pub(crate) fn is_plain(&self) -> bool {
-        let Self {
-            lineage: _,
-            end: _,
-            unsettled,
-            marks,
-            postponed,
-            settled,
-            gap,
-            needs_backlog: _,
-            kept_end,
-            is_enqueued,
-        } = self;
+        let Self { lineage: _, end: _, unsettled, marks, postponed, settled, gap, kept_end, is_enqueued } = self;
         let has_lists = !(unsettled.is_empty() && marks.is_empty() && postponed.is_empty() && settled.is_empty());
         !has_lists && gap.is_none() && *kept_end == Offset::ZERO && !is_enqueued
     }
@@ -359,13 +342,7 @@ impl Progress {
         let settled = previous.zip(&self.settled).map(|(previous, offset)| offset.since(*previous)).collect();
         let (lineage, end) = (self.lineage.0, self.end.0);
         let marks = self.marks.iter().flat_map(|(offset, mark)| [offset.0].into_iter().chain(mark.to_numbers()));
-        let version = if self.is_enqueued {
-            QUEUES_VERSION
-        } else if self.needs_backlog {
-            VERSION
-        } else {
-            FIRST_VERSION
-        };
+        let version = if self.is_enqueued { QUEUES_VERSION } else { VERSION };
         ProgressRecord {
             version,
             lineage,
@@ -426,7 +403,6 @@ impl Progress {
         let (lineage, end) = (Lineage(record.lineage), Offset(record.end));
         let (marks, []) = record.marks.as_chunks::<4>() else { return Err(RecordError::Offsets) };
         let marks = marks.iter().map(|[offset, mark @ ..]| (Offset(*offset), Mark::of_numbers(*mark))).collect();
-        let needs_backlog = record.version > FIRST_VERSION;
         Ok(Self {
             lineage,
             end,
@@ -435,7 +411,6 @@ impl Progress {
             postponed,
             settled,
             gap,
-            needs_backlog,
             kept_end: Offset(record.kept_end),
             is_enqueued,
         })

@@ -3,13 +3,10 @@
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::{FIRST_VERSION, RecordError, VERSION, check_version, malformed};
+use super::{RecordError, VERSION, check_version, malformed};
 use crate::members::{MEMBERS_MAX, MemberId};
-use crate::options::{Options, WhenFull};
+use crate::options::Options;
 use crate::subscriptions::Subscriptions;
-
-/// The number of options in [`RosterRecord::options`].
-const FIRST_OPTIONS: usize = 5;
 
 /// The options of a group, and its members. After a failover, the next coordinator waits for these members to rejoin.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -20,7 +17,7 @@ pub struct Roster {
     pub members: Vec<(MemberId, String)>,
     /// The changes of the group.
     pub timeline: Timeline,
-    /// The shared subscriptions of MQTT sessions. Broky 0.4 drops them.
+    /// The shared subscriptions of MQTT sessions.
     pub subscriptions: Subscriptions,
 }
 
@@ -45,7 +42,7 @@ pub struct Timeline {
 pub(super) struct RosterRecord {
     #[prost(uint32, tag = "1")]
     pub(super) version: u32,
-    /// The options that broky 0.2 knows: each name is followed by its value. That version refuses other names here.
+    /// Each name is followed by its value.
     #[prost(string, repeated, tag = "2")]
     options: Vec<String>,
     #[prost(fixed64, repeated, tag = "3")]
@@ -56,7 +53,7 @@ pub(super) struct RosterRecord {
     patterns: Vec<Bytes>,
     #[prost(bytes = "bytes", repeated, tag = "6")]
     key_partitions: Vec<Bytes>,
-    /// The other options, in the form of `options`.
+    /// Releases up to 0.7.0 have stored all but five options here, in the form of `options`.
     #[prost(string, repeated, tag = "7")]
     later_options: Vec<String>,
     #[prost(uint64, tag = "8")]
@@ -82,20 +79,18 @@ impl Roster {
     /// Encodes the options and members as a record.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let values = self.options.portable_values();
-        let mut options: Vec<_> = values.flat_map(|(name, value)| [name.to_owned(), value]).collect();
-        let later_options = options.split_off(2 * FIRST_OPTIONS);
+        let options = self.options.short_values().flat_map(|(name, value)| [name.to_owned(), value]).collect();
         let (members, names) = self.members.iter().map(|(id, name)| (id.0, name.clone())).unzip();
-        let Options { patterns, key_partitions, earlier_patterns, when_full, .. } = self.options.clone();
+        let Options { patterns, key_partitions, earlier_patterns, .. } = self.options.clone();
         let Timeline { updates, seeks, started_at, skips_before, idle_since, has_own_clock } = self.timeline;
         let record = RosterRecord {
-            version: if when_full == WhenFull::Reject || seeks > 0 { VERSION } else { FIRST_VERSION },
+            version: VERSION,
             options,
             members,
             names,
             patterns,
             key_partitions,
-            later_options,
+            later_options: Vec::new(),
             updates,
             seeks,
             started_at,

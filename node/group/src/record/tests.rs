@@ -44,8 +44,8 @@ fn progress() -> impl Strategy<Value = Progress> {
         any::<(u64, u32, u8, u64, bool, bool, bool, u32, (bool, bool, bool, bool))>().prop_map(mark),
         0..5,
     );
-    (any::<(u64, bool, u64, bool)>(), runs, 0_u64..1_000, postponed, settled, gap, marks).prop_map(
-        |((lineage, has_chunks, kept_end, is_enqueued), runs, behind, postponed, settled, gap, marks)| {
+    (any::<(u64, u64, bool)>(), runs, 0_u64..1_000, postponed, settled, gap, marks).prop_map(
+        |((lineage, kept_end, is_enqueued), runs, behind, postponed, settled, gap, marks)| {
             let mut end = Offset::ZERO;
             let run = |(distance, count, attempts)| {
                 let run = UnsettledRun { first: end.plus(distance), count, attempts };
@@ -56,7 +56,6 @@ fn progress() -> impl Strategy<Value = Progress> {
             let settled = settled.into_iter().map(Offset).collect();
             let gap = gap.map(|(from, to, messages)| Gap { from: Offset(from), to: Offset(to), messages });
             let (lineage, end) = (Lineage(lineage), end.plus(behind));
-            let needs_backlog = has_chunks || is_enqueued;
             Progress {
                 lineage,
                 end,
@@ -65,7 +64,6 @@ fn progress() -> impl Strategy<Value = Progress> {
                 postponed,
                 settled,
                 gap,
-                needs_backlog,
                 kept_end: Offset(kept_end),
                 is_enqueued,
             }

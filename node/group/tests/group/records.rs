@@ -30,7 +30,7 @@ fn read_to(coordinator: &mut Coordinator, end: u64) {
 }
 
 #[test]
-fn group_continues_from_records_of_the_last_release() {
+fn group_continues_from_records_of_the_first_version() {
     let mut coordinator = upgraded(PROGRESS);
     assert_eq!(coordinator.group.options().patterns(), ["a*"]);
     read_to(&mut coordinator, 9);
@@ -38,7 +38,7 @@ fn group_continues_from_records_of_the_last_release() {
 }
 
 #[test]
-fn postponed_messages_of_the_last_release_survive_a_failover_at_any_offset() {
+fn stored_postponed_messages_survive_a_failover_at_any_offset() {
     for read in 0..=9 {
         let mut coordinator = upgraded(&[PROGRESS, POSTPONED].concat());
         read_to(&mut coordinator, read);
@@ -52,14 +52,11 @@ fn postponed_messages_of_the_last_release_survive_a_failover_at_any_offset() {
 }
 
 #[test]
-fn last_release_reads_the_records_until_messages_are_saved() {
-    let mut coordinator = upgraded(PROGRESS);
-    coordinator.save();
-    assert!(coordinator.store.roster.encode().starts_with(ROSTER));
-    assert_eq!(coordinator.store.progress[&VB].encode(), PROGRESS);
-    read_to(&mut coordinator, 9);
-    coordinator.save();
-    assert!(coordinator.store.progress[&VB].encode().starts_with(b"\x08\x02"), "the version must rise");
+fn options_in_both_lists_of_a_roster_are_read() {
+    let later_options = b"\x3a\x09when_full\x3a\x06reject";
+    let roster = Roster::decode(&[ROSTER, later_options].concat()).unwrap();
+    let stated = Options::parse([("mode", "key_affinity"), ("when_full", "reject")]).unwrap();
+    assert_eq!(roster.options, stated.reading(vec!["a*".into()], Vec::new()));
 }
 
 /// A group with one chunk, in which messages are settled, delayed, held and waiting.
