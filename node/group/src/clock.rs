@@ -27,8 +27,8 @@ pub struct Elapsed {
     pub unix_ns: i64,
     /// For how long the group has had no members.
     pub idle: Duration,
-    /// The cluster clock at that reading. `None` in a record of broky 0.4.
-    pub cluster_ns: Option<i64>,
+    /// The cluster clock at that reading.
+    pub cluster_ns: i64,
 }
 
 /// A time in which the coordinator did not run.
@@ -43,7 +43,7 @@ pub struct Pause {
 impl Elapsed {
     /// The group's own clock when the cluster clock shows `cluster_ns`.
     pub(crate) fn unix_ns_at(self, cluster_ns: i64) -> i64 {
-        let passed_ns = self.cluster_ns.map_or(0, |then| cluster_ns.saturating_sub(then).saturating_sub(LAG_NS_MAX));
+        let passed_ns = cluster_ns.saturating_sub(self.cluster_ns).saturating_sub(LAG_NS_MAX);
         self.unix_ns.saturating_add(passed_ns.max(0))
     }
 }

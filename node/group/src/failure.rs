@@ -7,9 +7,9 @@ use broky_proto::limits::{ERROR_BYTES_MAX, NAME_BYTES_MAX};
 pub struct Failure {
     /// The member's error, or the group's own text. Never empty.
     pub error: String,
-    /// The member's name. Empty in a record of broky 0.5.
+    /// The member's name. Empty when the record lacks it.
     pub member: String,
-    /// Unix milliseconds. 0 in a record of broky 0.5.
+    /// Unix milliseconds. 0 when the record lacks them.
     pub at_ms: u64,
 }
 

@@ -19,7 +19,6 @@
 //! of cursors could cause the next one.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Epoch, Token, VBucketCount, VBucketId};
@@ -28,18 +27,17 @@ use broky_proto::system::{GROUP_RECORDS, GROUP_ROUND_HEADER, PROGRESS, PROGRESS_
 use broky_proto::v1::{ErrorCode, Message};
 use broky_records::{Partition, ShardView};
 use bytes::Bytes;
-use prost::Message as _;
 
 use super::Patterns;
 use super::deliveries::expires_at;
 use super::positions::Positions;
 use super::request::refusal;
-use crate::clock::{Clock, Elapsed};
+use crate::clock::Clock;
 use crate::group::{Group, GroupLoad};
 use crate::options::{GroupName, Options};
 use crate::outbox::Outbox;
 use crate::progress::{CHUNK_PREFIX, STATES_PREFIX};
-use crate::record::{BacklogRecord, Progress, Roster, malformed};
+use crate::record::{BacklogRecord, Progress, Roster, StoredClock};
 
 /// Releases up to 0.7.0 have left this record when they ended an idle group with messages.
 pub(super) const ENDED: &str = "ended";
@@ -50,32 +48,20 @@ pub(super) struct StoredRoster {
     pub(super) payload: Bytes,
 }
 
-#[derive(Clone, PartialEq, prost::Message)]
-struct ClockRecord {
-    /// The tag 1 belongs to the positions.
-    #[prost(sfixed64, tag = "2")]
-    unix_ns: i64,
-    #[prost(uint64, tag = "3")]
-    idle_ms: u64,
-    #[prost(sfixed64, optional, tag = "4")]
-    cluster_ns: Option<i64>,
-}
-
 /// The stored state of a group.
 pub(super) struct Records {
     pub(super) roster: Roster,
     pub(super) positions: Positions,
     pub(super) progress: BTreeMap<VBucketId, Progress>,
     pub(super) backlog: Vec<BacklogRecord>,
-    /// `None` when an older version has stored the group.
-    pub(super) elapsed: Option<Elapsed>,
+    clock: StoredClock,
 }
 
 /// A stored group that a coordinator continues.
 pub(super) struct Resumption {
     pub(super) load: GroupLoad,
     positions: Positions,
-    elapsed: Option<Elapsed>,
+    clock: StoredClock,
 }
 
 pub(super) fn partition_of(group: &GroupName) -> Partition {
@@ -100,11 +86,7 @@ pub(super) fn removal_of(group: &GroupName, names: &[String]) -> Vec<Message> {
 pub(super) fn take_records(group: &GroupName, positions: Vec<BacklogRecord>, out: &mut Outbox) -> Vec<Message> {
     let mut partition = partition_of(group);
     let mut messages = Vec::new();
-    if let Some(Elapsed { unix_ns, idle, cluster_ns }) = out.elapsed.take() {
-        let idle_ms = idle.as_millis().try_into().unwrap_or(u64::MAX);
-        let clock = ClockRecord { unix_ns, idle_ms, cluster_ns };
-        messages.push(partition.record(PROGRESS_CLOCK, clock.encode_to_vec().into()));
-    }
+    messages.extend(out.elapsed.take().map(|elapsed| partition.record(PROGRESS_CLOCK, elapsed.encode().into())));
     messages.extend(out.saved.drain(..).map(|saved| partition.record(saved.name, saved.payload)));
     let answers_round = std::mem::take(&mut out.has_cursors);
     for BacklogRecord { name, payload } in positions {
@@ -128,7 +110,7 @@ impl Records {
     ) -> Result<Option<Self>, Refusal> {
         let (mut roster, mut positions, mut backlog) = (None, Positions::default(), Vec::new());
         let mut progress = BTreeMap::new();
-        let mut elapsed = None;
+        let mut clock = StoredClock::default();
         for record @ BacklogRecord { name, payload } in found {
             let unreadable = |error| {
                 let reason = format!("the record `{name}` cannot be read, so the group cannot continue: {error}");
@@ -137,9 +119,7 @@ impl Records {
             if name == ROSTER {
                 roster = Some(Roster::decode(payload).map_err(unreadable)?);
             } else if name == PROGRESS_CLOCK {
-                let ClockRecord { unix_ns, idle_ms, cluster_ns } =
-                    ClockRecord::decode(&payload[..]).map_err(malformed).map_err(unreadable)?;
-                elapsed = Some(Elapsed { unix_ns, idle: Duration::from_millis(idle_ms), cluster_ns });
+                clock = StoredClock::decode(payload).map_err(unreadable)?;
             } else if name.starts_with(PROGRESS) {
                 positions.decode(record, &mut progress).map_err(unreadable)?;
             } else if name.starts_with(CHUNK_PREFIX) || name.starts_with(STATES_PREFIX) {
@@ -152,25 +132,25 @@ impl Records {
         for id in read_vbuckets(&roster.options, vbuckets) {
             progress.entry(id).or_default();
         }
-        let elapsed = elapsed.filter(|_| roster.timeline.has_own_clock);
-        Ok(Some(Self { roster, positions, progress, backlog, elapsed }))
+        let clock = clock.beside(&roster);
+        Ok(Some(Self { roster, positions, progress, backlog, clock }))
     }
 
     /// Begins to load the group at the time `now`.
     pub(super) fn resume(self, now: Clock, epoch: Epoch) -> Resumption {
-        let Self { roster, positions, progress, backlog, elapsed } = self;
-        let own = Clock { unix_ns: elapsed.map_or(now.unix_ns, |it| it.unix_ns_at(now.cluster_ns)), ..now };
-        Resumption { load: GroupLoad::new(own, epoch, roster, progress, &backlog, expires_at), positions, elapsed }
+        let Self { roster, positions, progress, backlog, clock } = self;
+        let own = Clock { unix_ns: clock.elapsed(now).unix_ns_at(now.cluster_ns), ..now };
+        Resumption { load: GroupLoad::new(own, epoch, roster, progress, &backlog, expires_at), positions, clock }
     }
 }
 
 impl Resumption {
     /// Call this after the last step of `load`.
     pub(super) fn finish(self, now: Clock) -> (Group, Positions) {
-        let Self { load, positions, elapsed } = self;
+        let Self { load, positions, clock } = self;
         let mut group = load.finish();
-        group.continue_clocks(now, elapsed.unwrap_or_default().idle);
-        if elapsed.is_none_or(|it| it.cluster_ns.is_none()) {
+        group.continue_clocks(now, clock.elapsed(now).idle);
+        if !clock.has_extensions() {
             group.renew_leases();
         }
         (group, positions)

@@ -102,7 +102,7 @@ impl Group {
         self.progress.continue_clocks(wall, idle);
     }
 
-    /// Gives each lease a whole deadline. The previous coordinator has run broky 0.4, which stores no extensions.
+    /// Gives each lease a whole deadline. Call this when the records lack the extensions of the leases.
     pub(crate) fn renew_leases(&mut self) {
         take_over::renew_leases(&mut self.life());
     }

@@ -64,7 +64,7 @@ pub(crate) fn queue_unclaimed(life: &mut Lifecycle<'_>, visits_max: usize) {
     }
 }
 
-/// Gives each lease a whole deadline. The previous coordinator has run broky 0.4, which stores no extensions.
+/// Gives each lease a whole deadline. Call this when the records lack the extensions of the leases.
 pub(crate) fn renew_leases(life: &mut Lifecycle<'_>) {
     let renewal = Transition::RenewLease { holder: None, until: life.clock.now.plus(life.options.ack_deadline) };
     let leased: Vec<_> = life.jobs.iter().filter(|(_, job)| job.lease != 0).map(|(key, _)| key).collect();

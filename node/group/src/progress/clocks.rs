@@ -59,7 +59,7 @@ impl ProgressStore {
         Elapsed {
             unix_ns: self.own_clock.unix_ns_at(now),
             idle: self.idle_for(now, clock).unwrap_or_default(),
-            cluster_ns: Some(clock.cluster_ns_at(now)),
+            cluster_ns: clock.cluster_ns_at(now),
         }
     }
 }

@@ -92,7 +92,7 @@ pub(crate) struct ProgressStore {
 impl ProgressStore {
     /// The progress of a group that begins now, and has no position yet.
     pub(crate) fn new(clock: Clock) -> Self {
-        let timeline = Timeline { started_at: clock.unix_ns, has_own_clock: true, ..Timeline::default() };
+        let timeline = Timeline { started_at: clock.unix_ns, ..Timeline::default() };
         Self { timeline, own_clock: clock, is_roster_dirty: true, ..Self::default() }
     }
 

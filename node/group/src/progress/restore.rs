@@ -159,7 +159,7 @@ impl ProgressStore {
         stats: &mut Stats,
     ) -> Self {
         let started_at = if timeline.started_at == 0 { own_clock.unix_ns } else { timeline.started_at };
-        let timeline = Timeline { started_at, has_own_clock: true, ..timeline };
+        let timeline = Timeline { started_at, ..timeline };
         let mut restored = Self { timeline, ..Self::new(own_clock) };
         for (id, progress) in positions {
             restored.restore_position(id, progress, jobs, stats);

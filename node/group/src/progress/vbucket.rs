@@ -3,9 +3,8 @@
 //! The group does not keep settled messages. A message below the read position is settled if the list of unsettled
 //! messages does not contain it. So only unsettled messages take memory, even when an old one stays unsettled for long.
 //!
-//! Records of broky 0.2 can have *postponed* key_partitions. That version dropped the messages behind a failed one from
-//! memory, and recorded only the first dropped offset of their key_partition. A group that finds such a record reads
-//! these messages into its backlog. Until it has read them all, its own records list the rest in the same way.
+//! A stored record can have *postponed* key_partitions, of which it lists only the first unsettled offset: see [`crate::record`].
+//! The group reads these messages into its backlog. Until it has read them all, its own records list the rest in the same way.
 
 use std::collections::BTreeMap;
 

@@ -1,10 +1,15 @@
-//! The records that a group stores: its [`Progress`] in each vbucket, and its [`Roster`]. [`crate::progress`] has the
+//! The records that a group stores: its [`Progress`] in each vbucket, its [`Roster`], and its clock. [`crate::progress`] has the
 //! records with saved messages.
 //!
-//! Both are encoded in protobuf, so that a later version can add fields. The version number in a record rises when an
+//! All are encoded in protobuf, so that a later version can add fields. The version number in a record rises when an
 //! older version of broky would misread the record. A [`Progress`] without unsettled messages takes about 10 bytes.
 //! Each run of unsettled messages adds about 3 bytes.
+//!
+//! The decoders convert the forms of earlier releases, except for [`Progress::postponed`]. Broky 0.2 dropped the messages behind
+//! a failed one from memory, and recorded only the first dropped offset of their key_partition. Only the log tells which offsets
+//! have that key_partition. A decoder could move `end` back instead, but the group would then repeat settled messages.
 
+mod clock;
 mod roster;
 
 use broky_proto::id::{Lineage, Offset, Token, VBucketId};
@@ -12,6 +17,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use thiserror::Error;
 
+pub(crate) use self::clock::StoredClock;
 pub use self::roster::{Roster, Timeline};
 use crate::options::OptionError;
 
@@ -244,7 +250,7 @@ impl UnsettledRun {
     }
 }
 
-/// [`Timeline::started_at`] of a group that has read its history. Records of broky 0.2 have 0.
+/// [`Timeline::started_at`] of a group that has read its history.
 pub(crate) const NO_HISTORY: i64 = 1;
 
 impl Timeline {

@@ -19,6 +19,8 @@ pub struct Roster {
     pub timeline: Timeline,
     /// The shared subscriptions of MQTT sessions.
     pub subscriptions: Subscriptions,
+    /// Whether broky 0.3 or older has stored the roster, and so no clock. Encoding ignores this.
+    pub has_no_clock: bool,
 }
 
 /// The changes of a group. Times are in Unix nanoseconds, and 0 in a record of broky 0.2.
@@ -32,10 +34,8 @@ pub struct Timeline {
     pub started_at: i64,
     /// The group skips the messages that were stored before this time. 0 once it has read its history.
     pub skips_before: i64,
-    /// Since when the group has no members. Only broky 0.3 ends a group by this time. 0 while it has members.
+    /// Since when the group has no members. 0 while it has members. No group ends by this time, because wall clocks differ.
     pub idle_since: i64,
-    /// Whether the writer of the roster has stored the group's own clock too. Broky 0.3 uses the wall clock instead.
-    pub has_own_clock: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -82,7 +82,7 @@ impl Roster {
         let options = self.options.short_values().flat_map(|(name, value)| [name.to_owned(), value]).collect();
         let (members, names) = self.members.iter().map(|(id, name)| (id.0, name.clone())).unzip();
         let Options { patterns, key_partitions, earlier_patterns, .. } = self.options.clone();
-        let Timeline { updates, seeks, started_at, skips_before, idle_since, has_own_clock } = self.timeline;
+        let Timeline { updates, seeks, started_at, skips_before, idle_since } = self.timeline;
         let record = RosterRecord {
             version: VERSION,
             options,
@@ -96,7 +96,7 @@ impl Roster {
             started_at,
             skips_before,
             idle_since,
-            has_own_clock,
+            has_own_clock: true,
             earlier_patterns,
             subscriptions: Some(self.subscriptions.clone()).filter(|it| *it != Subscriptions::default()),
         };
@@ -120,8 +120,9 @@ impl Roster {
             ..options.reading(record.patterns, record.key_partitions)
         };
         let RosterRecord { updates, seeks, started_at, skips_before, idle_since, has_own_clock, .. } = record;
-        let timeline = Timeline { updates, seeks, started_at, skips_before, idle_since, has_own_clock };
+        let timeline = Timeline { updates, seeks, started_at, skips_before, idle_since };
         let members = record.members.into_iter().map(MemberId).zip(record.names).collect();
-        Ok(Self { options, members, timeline, subscriptions: record.subscriptions.unwrap_or_default() })
+        let subscriptions = record.subscriptions.unwrap_or_default();
+        Ok(Self { options, members, timeline, subscriptions, has_no_clock: !has_own_clock })
     }
 }

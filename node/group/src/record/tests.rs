@@ -108,8 +108,7 @@ fn roster_round_trips() {
         Options::parse(first.into_iter().chain([("backlog_max", "100000"), ("when_full", "reject")])).unwrap();
     let options = options.reading(vec!["a.*".into(), vec![0xff].into()], vec!["p".into()]);
     let members = vec![(MemberId(u64::MAX), "a".to_owned()), (MemberId(0), String::new())];
-    let timeline =
-        Timeline { updates: 1, seeks: 2, started_at: 3, skips_before: -4, idle_since: i64::MAX, has_own_clock: true };
+    let timeline = Timeline { updates: 1, seeks: 2, started_at: 3, skips_before: -4, idle_since: i64::MAX };
     let roster = Roster { options, members, timeline, ..Roster::default() };
     assert_eq!(Roster::decode(&roster.encode()), Ok(roster));
 }
