@@ -1,4 +1,4 @@
-//! The imports between the top-level modules of a crate run one way. A module may name only those before it in the order.
+//! The imports between the modules of a folder run one way. A module may name only those before it in the order.
 
 use std::path::{Path, PathBuf};
 
@@ -8,73 +8,118 @@ use crate::sources::root;
 fn modules_of_control_import_only_lower_ones() {
     let order = "sync host platform timing ids audit config settings waiting local_node peer raft disk gossip liveness \
                  steward forming parts report server calls launch";
-    assert_order("node/control", order.split_whitespace(), Tests::Exempt);
+    assert_order("node/control/src", order.split_whitespace(), Tests::Exempt);
 }
 
 #[test]
 fn modules_of_group_import_only_lower_ones() {
     let order = "pool clock options stats failure schedule pace members subscriptions record outbox jobs limit progress \
                  handlers group catalog rounds coordinator";
-    assert_order("node/group", order.split_whitespace(), Tests::Checked);
+    assert_order("node/group/src", order.split_whitespace(), Tests::Checked);
 }
 
 #[test]
 fn modules_of_shard_import_only_lower_ones() {
     let docs = std::fs::read_to_string(root().join("node/shard/src/lib.rs")).unwrap();
     let order = docs.lines().filter_map(|line| line.strip_prefix("//! | `")?.split('`').next());
-    assert_order("node/shard", order, Tests::Checked);
+    assert_order("node/shard/src", order, Tests::Checked);
 }
 
-/// Whether the order also binds the tests below `src`.
+#[test]
+fn imports_are_found_behind_super_and_in_nested_lists() {
+    let code = "use super::{own::{A, B as _}, super::{high::C, self}};\n\
+                use crate::{other::D, top::{low::*, Export}};\n\
+                // crate::top::comment\n\
+                pub(in crate::top) fn call() { super::super::inline::call(); }";
+    let names = imports(code, &["top", "middle", "file"], &["top"]);
+    assert_eq!(names, ["middle", "middle", "high", "self", "low", "Export", "inline"]);
+}
+
+/// Whether the order also binds the tests in the folder.
 #[derive(Clone, Copy, PartialEq)]
 enum Tests {
     Checked,
     Exempt,
 }
 
+/// Checks the modules of a crate's `src`, or of any folder below it. The folder's own `lib.rs` or `mod.rs` may name all of them.
 fn assert_order<'a>(folder: &str, order: impl Iterator<Item = &'a str>, tests: Tests) {
     let order: Vec<&str> = order.collect();
-    let src = root().join(folder).join("src");
+    let parent: Vec<&str> = folder.split('/').skip_while(|name| *name != "src").skip(1).collect();
     let mut faults = Vec::new();
-    for file in files_in(&src) {
-        let path = file.strip_prefix(&src).unwrap();
-        let module = Path::new(path.iter().next().unwrap()).file_stem().unwrap().to_str().unwrap();
-        let is_test = module == "tests" || path.to_str().unwrap().ends_with("_tests.rs");
-        if module == "lib" || is_test && tests == Tests::Exempt {
+    for file in files_in(&root().join(folder)) {
+        let path = file.strip_prefix(root().join(folder)).unwrap();
+        let inner = module_of(path);
+        let Some(top) = inner.first().copied().filter(|top| *top != "lib") else { continue };
+        let is_test = inner.iter().any(|name| *name == "tests" || name.ends_with("_tests"));
+        if is_test && tests == Tests::Exempt {
             continue;
         }
-        let rank = order.iter().position(|known| *known == module);
-        let allowed = &order[..=rank.unwrap_or_else(|| panic!("add `{module}` to the order of {folder}"))];
-        let depth = path.iter().count() - usize::from(path.ends_with("mod.rs"));
+        let rank = order.iter().position(|known| *known == top);
+        let allowed = &order[..=rank.unwrap_or_else(|| panic!("add `{top}` to the order of {folder}"))];
         let text = std::fs::read_to_string(&file).unwrap();
         let (product, inline_tests) = text.split_once("#[cfg(test)]\nmod tests {").unwrap_or((&text, ""));
-        let mut names = imports(product, depth);
+        let mut module = [parent.as_slice(), inner.as_slice()].concat();
+        let mut names = imports(product, &module, &parent);
         if tests == Tests::Checked {
-            names.extend(imports(inline_tests, depth + 1));
+            module.push("tests");
+            names.extend(imports(inline_tests, &module, &parent));
         }
-        // A name that is no module is an export of lib.rs, which can hide a higher module.
+        // A name that is no module is an export of lib.rs or mod.rs, which can hide a higher module.
         names.retain(|name| !allowed.contains(&name.as_str()));
-        faults.extend(names.iter().map(|name| format!("{} imports crate::{name}", path.display())));
+        faults.extend(names.iter().map(|name| format!("{} imports {name}", path.display())));
     }
     assert!(faults.is_empty(), "{folder}: {faults:#?}");
 }
 
-/// The names that the code takes from the crate's root. `depth` is the number of `super::` that lead there.
-fn imports(source: &str, depth: usize) -> Vec<String> {
-    let code: Vec<&str> = source.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
-    let code = code.join("\n").replace(&"super::".repeat(depth), "crate::");
-    let mut paths = Vec::new();
-    for rest in code.split("crate::").skip(1) {
-        match rest.strip_prefix('{') {
-            Some(list) => paths.extend(list.split('}').next().unwrap().split(',')),
-            None => paths.push(rest),
-        }
-    }
-    let first_name = |path: &str| path.trim().chars().take_while(|it| it.is_alphanumeric() || *it == '_').collect();
-    paths.into_iter().map(first_name).collect()
+/// The path of the module in a Rust file, from the folder on.
+fn module_of(file: &Path) -> Vec<&str> {
+    let names = file.iter().map(|name| name.to_str().unwrap().trim_end_matches(".rs"));
+    names.filter(|name| *name != "mod").collect()
 }
 
+/// The names that the code of `module` takes from `parent`. Both are paths from the crate's root.
+fn imports(source: &str, module: &[&str], parent: &[&str]) -> Vec<String> {
+    let lines: Vec<&str> = source.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+    // A visibility imports nothing.
+    let code = lines.join("\n").replace("pub(in crate::", "pub(in ");
+    let mut paths = Vec::new();
+    let mut rest = code.as_str();
+    while let Some(start) = ["crate::", "super::"].into_iter().filter_map(|word| rest.find(word)).min() {
+        rest = read_paths(&rest[start..], module.to_vec(), &mut paths);
+    }
+    let inner_paths = paths.iter().filter_map(|path| path.strip_prefix(parent));
+    inner_paths.map(|path| path.first().map_or("self", |name| name).to_owned()).collect()
+}
+
+/// Reads one path or one list of paths, which continue `path`. Adds them to `paths`, and returns the code behind them.
+fn read_paths<'a>(code: &'a str, mut path: Vec<&'a str>, paths: &mut Vec<Vec<&'a str>>) -> &'a str {
+    if let Some(mut list) = code.strip_prefix('{') {
+        loop {
+            list = list.trim_start_matches([',', ' ', '\n']);
+            if let Some(rest) = list.strip_prefix('}') {
+                return rest;
+            }
+            let rest = read_paths(list, path.clone(), paths);
+            list = &rest[rest.find([',', '}']).unwrap()..];
+        }
+    }
+    let rest = code.trim_start_matches(|it: char| it.is_alphanumeric() || it == '_' || it == '*');
+    match code.strip_suffix(rest).unwrap() {
+        "crate" => path.clear(),
+        "super" => _ = path.pop(),
+        name => path.push(name),
+    }
+    if let Some(rest) = rest.strip_prefix("::") {
+        return read_paths(rest, path, paths);
+    }
+    paths.push(path);
+    rest
+}
+
+/// The Rust files in a folder and below it.
 fn files_in(folder: &Path) -> Vec<PathBuf> {
     let paths = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
-    paths.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] }).collect()
+    let files = paths.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] });
+    files.filter(|file| file.extension().is_some_and(|it| it == "rs")).collect()
 }
