@@ -8,7 +8,6 @@ use broky_proto::id::VBucketId;
 use broky_records::ShardView;
 
 use crate::backlogs::Hub;
-use crate::facts::zones::is_old_zone;
 use crate::worker::now_unix_ns;
 use crate::worker::peer::peers::Peers;
 use crate::worker::service::Service;
