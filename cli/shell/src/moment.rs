@@ -1,25 +1,27 @@
 //! Parses times as people write them: `10m` (ago), `1h30m`, `2026-12-18`, `2026-12-18T10:30:00+01:00`.
 
-use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeZone as _, Utc};
-
-/// The accepted formats that have no time zone. The parser reads them as local time.
-const LOCAL_FORMS: [&str; 4] = ["%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%dT%H:%M", "%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%d %H:%M"];
+use jiff::Timestamp;
+use jiff::fmt::temporal::Pieces;
+use jiff::tz::TimeZone;
 
 /// Parses a time. Returns nanoseconds since the Unix epoch, or `None` when the text is no time.
+///
+/// A date or time without an offset or a zone is local time.
 pub fn parse_moment(text: &str) -> Option<i64> {
     // Accept a duration only with a unit, because `--from` treats a plain number as a file name.
     if text.ends_with(|c: char| c.is_ascii_alphabetic())
         && let Ok(ago) = humantime::parse_duration(text)
     {
-        let now = Utc::now().timestamp_nanos_opt()?;
+        let now = i64::try_from(Timestamp::now().as_nanosecond()).ok()?;
         return Some(now.saturating_sub(i64::try_from(ago.as_nanos()).unwrap_or(i64::MAX)).max(0));
     }
-    if let Ok(moment) = DateTime::parse_from_rfc3339(text) {
-        return moment.timestamp_nanos_opt();
-    }
-    let day = NaiveDate::parse_from_str(text, "%Y-%m-%d").ok().map(|day| day.and_time(NaiveTime::MIN));
-    let local = LOCAL_FORMS.iter().find_map(|form| NaiveDateTime::parse_from_str(text, form).ok()).or(day)?;
-    Local.from_local_datetime(&local).earliest()?.timestamp_nanos_opt()
+    let pieces = Pieces::parse(text).ok()?;
+    let zone = match pieces.to_numeric_offset() {
+        Some(offset) => TimeZone::fixed(offset),
+        None => pieces.to_time_zone().ok()?.unwrap_or_else(TimeZone::system),
+    };
+    let civil = pieces.date().to_datetime(pieces.time().unwrap_or_default());
+    zone.to_timestamp(civil).ok()?.as_nanosecond().try_into().ok()
 }
 
 #[cfg(test)]
@@ -28,14 +30,15 @@ mod tests {
 
     #[test]
     fn moments_are_durations_dates_and_times() {
-        let now = Utc::now().timestamp_nanos_opt().unwrap();
+        let now = i64::try_from(Timestamp::now().as_nanosecond()).unwrap();
         let ago = (now - parse_moment("10m").unwrap()) / 1_000_000_000;
         assert!((599..=601).contains(&ago), "{ago}");
         let ago = (now - parse_moment("1h30m").unwrap()) / 1_000_000_000;
         assert!((5399..=5401).contains(&ago), "{ago}");
         assert_eq!(parse_moment("1000000d"), Some(0), "before the epoch");
-        let exact = parse_moment("2026-12-18T10:30:00+01:00").unwrap();
-        assert_eq!(DateTime::from_timestamp_nanos(exact).to_rfc3339(), "2026-12-18T09:30:00+00:00");
+        for exact in ["1970-01-02T01:00:01+01:00", "1970-01-02 00:00:01Z"] {
+            assert_eq!(parse_moment(exact), Some(86_401_000_000_000), "{exact}");
+        }
         for good in ["2026-12-18", "2026-12-18T10:30", "2026-12-18 10:30:05", "2026-12-18T10:30:05.25Z"] {
             assert!(parse_moment(good).is_some(), "{good}");
         }

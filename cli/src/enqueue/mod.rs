@@ -24,8 +24,8 @@ use broky_shell::say;
 use broky_shell::signals::Signals;
 use broky_shell::stdio::print;
 use bytes::Bytes;
-use chrono::{DateTime, Local};
 use futures_util::future::OptionFuture;
+use jiff::ZonedDateTime;
 
 use crate::push::source::{Content, Input, Lines};
 
@@ -259,16 +259,16 @@ impl Outcomes {
 fn show(args: &EnqueueArgs, enqueued: Enqueued) -> anyhow::Result<()> {
     let id = enqueued.id;
     let outcome = enqueued.outcome.name();
-    let times = enqueued.next_due().map(DateTime::<Local>::from);
+    let times = enqueued.next_due().filter_map(|time| ZonedDateTime::try_from(time).ok());
     if args.json {
-        let times: Vec<_> = times.map(|time| time.timestamp_millis().to_string()).collect();
+        let times: Vec<_> = times.map(|time| time.timestamp().as_millisecond().to_string()).collect();
         let next = if times.is_empty() { String::new() } else { format!(",\"next_due_ms\":[{}]", times.join(",")) };
         return print(&format!("{{\"outcome\":\"{outcome}\",\"id\":\"{id}\"{next}}}\n")).or_exit(IO_ERROR);
     }
     if args.is_single() && !args.quiet {
         print(&format!("{outcome} {id}\n")).or_exit(IO_ERROR)?;
         for time in times {
-            say!("due {}", time.format("%a %Y-%m-%d %H:%M:%S %:z"));
+            say!("due {}", time.strftime("%a %Y-%m-%d %H:%M:%S %:z"));
         }
     }
     Ok(())

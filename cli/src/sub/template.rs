@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use broky_client::MessageView;
 use broky_flags::placeholders::{Part, Template};
-use chrono::{DateTime, SecondsFormat};
+use jiff::Timestamp;
 
 pub(super) fn write_template(
     out: &mut impl Write,
@@ -43,8 +43,10 @@ fn write_headers(out: &mut impl Write, message: &MessageView<'_>) -> io::Result<
 }
 
 /// Formats a time in UTC, with nanoseconds: `2026-12-18T09:30:00.123456789Z`.
+#[expect(clippy::expect_used, reason = "nanoseconds in an `i64` reach 292 years from 1970")]
 fn show_moment(unix_ns: i64) -> String {
-    DateTime::from_timestamp_nanos(unix_ns).to_rfc3339_opts(SecondsFormat::Nanos, true)
+    let moment = Timestamp::from_nanosecond(unix_ns.into()).expect("the year has four digits");
+    format!("{moment:.9}")
 }
 
 #[cfg(test)]

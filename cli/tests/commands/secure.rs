@@ -195,7 +195,8 @@ fn commands_name_the_connection_limit_while_they_retry() {
 fn status_shows_when_the_certificate_expires() {
     let folder = Folder::new();
     let node = folder.serve(&["--data-dir", &folder.file("data")]);
-    let expires = chrono::DateTime::from_timestamp(node.status()["certificate_expires"].as_i64().unwrap(), 0).unwrap();
+    let expires = jiff::Timestamp::from_second(node.status()["certificate_expires"].as_i64().unwrap()).unwrap();
+    let expires = expires.strftime("%Y-%m-%d %H:%M:%S UTC");
     let text = run(&["status", "--admin", &node.admin]).with_code(0).text();
     assert!(text.contains(&format!("certificate    expires {expires}")), "{text}");
     node.stop();

@@ -59,7 +59,7 @@ case "${1:-}" in
         ;;
     --macos)
         command -v cargo-zigbuild >/dev/null || fail "cargo-zigbuild is missing: run .ci/run macos" 69
-        # Zig has the C library of macOS. The names of chrono's few calls into CoreFoundation replace the rest of Apple's SDK.
+        # Zig has the C library of macOS. Only openraft's chrono calls CoreFoundation, so a few names replace Apple's SDK.
         mkdir -p "$CARGO_TARGET_DIR/frameworks/CoreFoundation.framework"
         cat >"$CARGO_TARGET_DIR/frameworks/CoreFoundation.framework/CoreFoundation.tbd" <<STUB
 --- !tapi-tbd

@@ -1,12 +1,15 @@
 //! Formats the output of `broky status` as text.
 
 use std::io::{Result, Write};
+use std::time::Duration;
 
 use broky_node::json::{ClusterStatus, NodeStatus, Outlook, Status, Storage};
 use broky_shell::printable::printable;
 use broky_shell::table::{Align, Column, name_order, or_unknown, table};
 use broky_shell::units::{show_bytes, show_count};
-use chrono::{DateTime, Utc};
+use jiff::Timestamp;
+use jiff::civil::{DateTime, datetime};
+use jiff::tz::Offset;
 
 use super::gather::Facts;
 use super::state::{may_answer, state};
@@ -29,10 +32,8 @@ pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Re
         status.workers
     )?;
     writeln!(out, "cluster        {}", printable(&status.cluster_id))?;
-    if let Some(expires) =
-        status.certificate_expires.and_then(|seconds| DateTime::from_timestamp(seconds.try_into().ok()?, 0))
-    {
-        writeln!(out, "certificate    {}", show_expiry(expires, std::time::SystemTime::now().into()))?;
+    if let Some(expires) = status.certificate_expires.and_then(utc_of) {
+        writeln!(out, "certificate    {}", show_expiry(expires, Offset::UTC.to_datetime(Timestamp::now())))?;
     }
     if let Some(rules) = &status.time_zones {
         writeln!(out, "time zones     {}", printable(rules))?;
@@ -214,12 +215,14 @@ fn list(names: &[String]) -> String {
     if names.is_empty() { "none".to_owned() } else { printable(names.join(", ")) }
 }
 
-fn show_expiry(expires: DateTime<Utc>, now: DateTime<Utc>) -> String {
-    if expires < now {
-        format!("EXPIRED {expires}: new connections fail, renew it")
-    } else {
-        format!("expires {expires}")
-    }
+/// A `Timestamp` cannot hold 9999-12-31, the date of certificates that never expire.
+fn utc_of(unix_s: u64) -> Option<DateTime> {
+    datetime(1970, 1, 1, 0, 0, 0, 0).checked_add(Duration::from_secs(unix_s)).ok()
+}
+
+fn show_expiry(expires: DateTime, now: DateTime) -> String {
+    let shown = expires.strftime("%Y-%m-%d %H:%M:%S UTC");
+    if expires < now { format!("EXPIRED {shown}: new connections fail, renew it") } else { format!("expires {shown}") }
 }
 
 #[cfg(test)]
@@ -228,8 +231,8 @@ mod tests {
 
     #[test]
     fn expired_certificate_is_shown_as_expired() {
-        let [early, late] = [1, 2].map(|seconds| DateTime::from_timestamp(seconds, 0).unwrap());
+        let [early, late] = [1, 253_402_300_799].map(|seconds| utc_of(seconds).unwrap());
         assert!(show_expiry(early, late).starts_with("EXPIRED"));
-        assert!(show_expiry(late, early).starts_with("expires"));
+        assert_eq!(show_expiry(late, early), "expires 9999-12-31 23:59:59 UTC");
     }
 }
