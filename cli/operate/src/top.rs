@@ -12,7 +12,7 @@ use broky_shell::signals::{Ending, Signals};
 use broky_shell::stdio::{Stdout, print};
 use broky_shell::table::{Align, Column, name_order, or_unknown, table};
 use broky_shell::units::{show_bytes, show_count};
-use rustix::termios::tcgetwinsize;
+use console::Term;
 
 use super::admin::get_within;
 use super::args::TopArgs;
@@ -26,8 +26,6 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 const EVERY: Duration = Duration::from_secs(1);
 /// The most groups to show, so that the nodes fit on the screen too.
 const GROUPS_SHOWN: usize = 8;
-/// Columns and lines to assume when the size of the terminal is unknown.
-const SIZE: (usize, usize) = (80, 24);
 /// `ENTER` switches to the terminal's alternate screen and hides the cursor. `LEAVE` undoes both, so the user sees the
 /// terminal's earlier content again.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";
@@ -59,7 +57,8 @@ pub(crate) fn run(args: &TopArgs) -> anyhow::Result<()> {
         let (first, _) = fetch(&args.admin)?;
         std::thread::sleep(EVERY);
         let (second, load) = fetch(&args.admin)?;
-        let width = if io::stdout().is_terminal() { size().0 } else { usize::MAX };
+        let (_, columns) = Term::stdout().size();
+        let width = if io::stdout().is_terminal() { columns.into() } else { usize::MAX };
         return print(&show(&second, load.as_ref(), Some(&first), width)).or_exit(IO_ERROR);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -86,16 +85,16 @@ async fn keep_showing(admin: &str) -> anyhow::Result<Ending> {
             ending = signals.next() => return Ok(ending),
             answer = asking => answer?,
         };
-        let (columns, lines) = size();
+        let (lines, columns) = Term::stdout().size();
         let text = match answer {
             Ok((overview, load)) => {
-                last = show(&overview, load.as_ref(), before.as_ref(), columns);
+                last = show(&overview, load.as_ref(), before.as_ref(), columns.into());
                 before = Some(overview);
                 last.clone()
             }
             Err(error) => format!("{}; retrying. The last answer:\n\n{last}", printable(format!("{error:#}"))),
         };
-        let shown: String = text.lines().take(lines).map(|line| format!("{line}{CLEAR_LINE}")).collect();
+        let shown: String = text.lines().take(lines.into()).map(|line| format!("{line}{CLEAR_LINE}")).collect();
         draw(&format!("{HOME}{}{CLEAR_REST}", shown.trim_end_matches("\r\n"))).or_exit(IO_ERROR)?;
         tokio::select! {
             biased;
@@ -103,12 +102,6 @@ async fn keep_showing(admin: &str) -> anyhow::Result<Ending> {
             () = tokio::time::sleep(EVERY) => {}
         }
     }
-}
-
-/// Returns the number of columns and lines of the terminal.
-fn size() -> (usize, usize) {
-    let size = tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
-    size.map_or(SIZE, |size| (size.ws_col.into(), size.ws_row.into()))
 }
 
 /// Sends both requests at once, because a silent node delays each. A node before 0.6.0 reports no load.
