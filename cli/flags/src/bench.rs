@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use broky_proto::system;
+use broky_shell::units::parse_bytes;
 use clap::{Args, ValueEnum};
 
 use crate::verify::parse_prefix;
@@ -234,20 +235,6 @@ pub fn name_of(value: impl ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
-/// Parses a size such as `4096`, `64KiB`, `8MiB` or `1GiB`.
-fn parse_bytes(text: &str) -> Result<usize, String> {
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = match text.strip_prefix(digits).unwrap_or_default() {
-        "" | "B" => 1,
-        "KiB" | "k" | "K" => 1 << 10,
-        "MiB" | "m" | "M" => 1 << 20,
-        "GiB" | "g" | "G" => 1 << 30,
-        other => return Err(format!("unknown unit {other:?}: use B, KiB, MiB or GiB")),
-    };
-    let count: usize = digits.trim().parse().map_err(|error| format!("{digits:?}: {error}"))?;
-    count.checked_mul(unit).ok_or_else(|| "too many bytes".to_owned())
-}
-
 /// Parses seconds such as `5` or `0.5`, at most a day.
 fn parse_seconds(text: &str) -> Result<Duration, String> {
     let seconds: f64 = text.trim_end_matches('s').parse().map_err(|error| format!("{text:?}: {error}"))?;
@@ -260,15 +247,6 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn bytes_are_read_with_and_without_unit() {
-        assert_eq!(parse_bytes("16"), Ok(16));
-        assert_eq!(parse_bytes("64KiB"), Ok(65_536));
-        assert_eq!(parse_bytes("8 MiB"), Ok(8 << 20));
-        assert!(parse_bytes("8 apples").is_err());
-        assert!(parse_bytes("").is_err());
-    }
 
     #[test]
     fn seconds_may_be_fractions_but_not_negative() {
