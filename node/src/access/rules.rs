@@ -244,11 +244,10 @@ impl Rules {
     }
 
     fn build(text: &str, earlier: &Self, files: &mut Files) -> Result<Self, String> {
-        let content = text.trim_start_matches('\u{feff}');
-        if content.contains(char::REPLACEMENT_CHARACTER) {
+        if text.contains(char::REPLACEMENT_CHARACTER) {
             return Err("this file has an unknown encoding: save it as UTF-8".to_owned());
         }
-        let file: File = toml::from_str(content).map_err(|error| explain(content, &error))?;
+        let file: File = toml::from_str(text).map_err(|error| explain(text, &error))?;
         if file.users.is_empty() && file.anonymous.is_none() && file.signed.is_empty() && file.devices.is_empty() {
             // Reject a file without users, because it would lock out all clients. A reload can find the file empty
             // while an operator is overwriting it.

@@ -1,142 +1,82 @@
-//! Recognizes UTF-16 and UTF-32, and converts them to UTF-8.
+//! Converts UTF-16 to UTF-8, and names the input that cannot be converted.
+//!
+//! The reader of `encoding_rs_io` does not fit here. It waits for three bytes, which delays a first line of one character,
+//! and it replaces damage in silence.
+
+use encoding_rs::{DecoderResult, Encoding, UTF_8};
 
 use super::TextError;
 
-/// The byte order marks. That of UTF-32LE begins with that of UTF-16LE, so it comes first.
-const MARKS: [(&[u8], Encoding); 4] = [
-    (b"\xff\xfe\0\0", Encoding::Wide { unit_bytes: 4, is_little_endian: true }),
-    (b"\0\0\xfe\xff", Encoding::Wide { unit_bytes: 4, is_little_endian: false }),
-    (b"\xff\xfe", Encoding::Wide { unit_bytes: 2, is_little_endian: true }),
-    (b"\xfe\xff", Encoding::Wide { unit_bytes: 2, is_little_endian: false }),
-];
 /// No characters, but signs of appended text in another encoding: a swapped byte order mark, and CRLF in 8-bit text.
-const FOREIGN: [u32; 2] = [0xfffe, 0x0a0d];
-/// How many characters of a line [`looks_like_utf16`] examines.
-const SAMPLE_UNITS: usize = 64;
+const FOREIGN: [char; 2] = ['\u{fffe}', '\u{a0d}'];
 
-#[derive(Clone, Copy)]
-enum Encoding {
-    /// UTF-8, or any other encoding that includes ASCII.
+/// Converts a stream that begins with the byte order mark of UTF-16. Any other stream stays unchanged.
+pub(super) enum Decoder {
+    /// The first bytes, which may still become a mark.
+    Undecided(Vec<u8>),
     Bytes,
-    Wide {
-        unit_bytes: usize,
-        is_little_endian: bool,
+    Utf16 {
+        decoder: encoding_rs::Decoder,
+        /// Whether the last byte of the stream so far is LF.
+        is_after_lf: bool,
     },
 }
 
-/// Converts a stream in the encoding that its byte order mark names. A stream without a mark stays unchanged.
-#[derive(Default)]
-pub(super) struct Decoder {
-    /// `None` while the first bytes may still become a mark.
-    encoding: Option<Encoding>,
-    /// The beginning of a mark or a character.
-    incomplete: Vec<u8>,
-    last_line: Line,
-}
-
-/// Whether the current line of UTF-16 is in fact 8-bit text, which a program has appended to the file.
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
-enum Line {
-    #[default]
-    Empty,
-    /// Each character consists of two bytes of ASCII text. Some East Asian letters do that too.
-    Ascii,
-    /// The same, and the last byte is LF. At the end of the input, this is hardly ever UTF-16.
-    AsciiWithEnd,
-    Other,
-}
-
-impl Line {
-    fn after(self, code: u32, is_little_endian: bool) -> Self {
-        let is_text = |byte: u8| b"\t\r\n".contains(&byte) || (0x20..0x7f).contains(&byte);
-        match (self, code.to_be_bytes()) {
-            (_, [0, 0, 0, b'\n']) => Self::Empty,
-            (Self::Empty | Self::Ascii | Self::AsciiWithEnd, [0, 0, high, low]) if is_text(high) && is_text(low) => {
-                let last = if is_little_endian { high } else { low };
-                match (self, last) {
-                    // Gurmukhi letters look like that.
-                    (Self::Empty, b'\n') => Self::Empty,
-                    (_, b'\n') => Self::AsciiWithEnd,
-                    _ => Self::Ascii,
-                }
-            }
-            _ => Self::Other,
-        }
-    }
-}
-
 impl Decoder {
-    /// Appends the text in `input` to `out`. An empty `input` is the end of the stream.
-    pub(super) fn decode(&mut self, input: &[u8], out: &mut Vec<u8>) -> Result<(), TextError> {
-        if let Some(Encoding::Bytes) = self.encoding {
-            out.extend_from_slice(input);
-            return Ok(());
-        }
-        self.incomplete.extend_from_slice(input);
-        if self.encoding.is_none() {
-            let first = &self.incomplete;
-            if !input.is_empty() && MARKS.iter().any(|(mark, _)| mark.len() > first.len() && mark.starts_with(first)) {
-                return Ok(());
+    /// Appends the text in `input` to `held`, the incomplete line. An empty `input` is the end of the stream.
+    pub(super) fn decode(&mut self, input: &[u8], held: &mut Vec<u8>) -> Result<(), TextError> {
+        match self {
+            Self::Undecided(first) => {
+                first.extend_from_slice(input);
+                if matches!(input, [0xff | 0xfe]) && first.len() == 1 {
+                    return Ok(());
+                }
+                let first = std::mem::take(first);
+                *self = match Encoding::for_bom(&first) {
+                    Some((encoding, _)) if encoding != UTF_8 => {
+                        Self::Utf16 { decoder: encoding.new_decoder_with_bom_removal(), is_after_lf: false }
+                    }
+                    _ => Self::Bytes,
+                };
+                self.decode(&first, held)
             }
-            let marked = MARKS.into_iter().find(|(mark, _)| first.starts_with(mark));
-            self.encoding = Some(marked.map_or(Encoding::Bytes, |(_, encoding)| encoding));
-        }
-        let Some(Encoding::Wide { unit_bytes, is_little_endian }) = self.encoding else {
-            out.extend(std::mem::take(&mut self.incomplete));
-            return Ok(());
-        };
-        let damaged = TextError::Damaged { bits: 8 * unit_bytes };
-        let mut units = units(&self.incomplete, unit_bytes, is_little_endian);
-        let mut used = 0;
-        while let Some(unit) = units.next() {
-            let (code, count) = match unit {
-                0xd800..0xdc00 if unit_bytes == 2 => match units.next() {
-                    Some(low @ 0xdc00..0xe000) => (0x1_0000 + ((unit - 0xd800) << 10) + (low - 0xdc00), 2),
-                    Some(_) => return Err(damaged),
-                    None => break,
-                },
-                code => (code, 1),
-            };
-            if FOREIGN.contains(&code) {
-                return Err(damaged);
+            Self::Bytes => {
+                held.extend_from_slice(input);
+                Ok(())
             }
-            self.last_line = self.last_line.after(code, is_little_endian);
-            out.extend_from_slice(char::from_u32(code).ok_or(damaged)?.encode_utf8(&mut [0; 4]).as_bytes());
-            used += count * unit_bytes;
+            Self::Utf16 { decoder, is_after_lf } => {
+                // An appended line of 8-bit text looks like East Asian letters without a line end.
+                if input.is_empty() && *is_after_lf && !held.is_empty() && !held.iter().any(u8::is_ascii) {
+                    return Err(TextError::Damaged);
+                }
+                *is_after_lf = input.ends_with(b"\n");
+                decode_utf16(decoder, input, held)
+            }
         }
-        drop(units);
-        self.incomplete.drain(..used);
-        let is_wrong_end = !self.incomplete.is_empty() || self.last_line == Line::AsciiWithEnd;
-        if input.is_empty() && is_wrong_end { Err(damaged) } else { Ok(()) }
     }
 }
 
-/// Whether the first line of `bytes` has the pattern of UTF-16: no control characters, and mostly letters whose high
-/// byte would be a control character in other text. These are the alphabets from Latin to Arabic.
-pub(super) fn looks_like_utf16(bytes: &[u8]) -> bool {
-    let is_line_end = |unit: u32| matches!(unit, 0x0a | 0x0d);
-    let has_pattern = |is_little_endian| {
-        let units = units(bytes, 2, is_little_endian).skip_while(|unit| *unit == 0xfeff || is_line_end(*unit));
-        let (mut letters, mut others, mut is_whole) = (0, 0, false);
-        for unit in units.take(SAMPLE_UNITS) {
-            match unit {
-                0x09 | 0x20..0x900 => letters += 1,
-                0x900.. => others += 1,
-                _ if is_line_end(unit) => {
-                    is_whole = true;
-                    break;
-                }
-                _ => return false,
-            }
-        }
-        letters > 0 && letters >= others && (is_whole || letters >= 4)
-    };
-    bytes.iter().take(2).any(|byte| !(0x09..0xfe).contains(byte)) && (has_pattern(true) || has_pattern(false))
+/// Appends the text up to the first fault.
+fn decode_utf16(decoder: &mut encoding_rs::Decoder, input: &[u8], held: &mut Vec<u8>) -> Result<(), TextError> {
+    let bytes_max = decoder.max_utf8_buffer_length_without_replacement(input.len());
+    let mut text = String::with_capacity(bytes_max.unwrap_or_default());
+    let (result, _) = decoder.decode_to_string_without_replacement(input, &mut text, input.is_empty());
+    let fault = text.find(|char| char == '\0' || FOREIGN.contains(&char));
+    let (good, rest) = text.split_at(fault.unwrap_or(text.len()));
+    held.extend_from_slice(good.as_bytes());
+    match (rest.chars().next(), result) {
+        (None, DecoderResult::InputEmpty) => Ok(()),
+        // The mark of UTF-32LE is that of UTF-16LE and a NUL.
+        (Some('\0'), _) => Err(TextError::Unsupported),
+        _ => Err(TextError::Damaged),
+    }
 }
 
-fn units(bytes: &[u8], unit_bytes: usize, is_little_endian: bool) -> impl Iterator<Item = u32> {
-    let append = |unit: u32, byte: &u8| unit << 8 | u32::from(*byte);
-    bytes
-        .chunks_exact(unit_bytes)
-        .map(move |unit| if is_little_endian { unit.iter().rev().fold(0, append) } else { unit.iter().fold(0, append) })
+/// Whether a line begins with two Latin letters of UTF-16 or with the mark of UTF-32BE, or ends with the CRLF of UTF-16.
+/// `rest` is all input from the start of `line`.
+pub(super) fn is_wide(rest: &[u8], line: &[u8]) -> bool {
+    matches!(
+        rest,
+        [b'\t'..=0xff, 0, b'\t'..=0xff, 0, ..] | [0, b'\t'..=0xff, 0, b'\t'..=0xff, ..] | [0, 0, 0xfe, 0xff, ..]
+    ) || line.ends_with(b"\r\0")
 }

@@ -2,8 +2,8 @@
 //!
 //! | input | result |
 //! |---|---|
-//! | UTF-16 or UTF-32 after a byte order mark (BOM) | UTF-8 |
-//! | UTF-16 without a BOM, or after other text | an error, because the bytes may be binary data |
+//! | UTF-16 after a byte order mark (BOM) | UTF-8 |
+//! | UTF-32, and UTF-16 without a BOM or after other text | an error |
 //! | a BOM at the start of a line, also after Ctrl-Z, as in concatenated files | removed |
 //! | CR before LF | removed |
 //! | CR, when the input has no LF in its first [`HELD_BYTES_MAX`] bytes | a line end, as on old Macs |
@@ -24,7 +24,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use memchr::{memchr, memchr3, memrchr};
 
-use self::encoding::{Decoder, looks_like_utf16};
+use self::encoding::{Decoder, is_wide};
 use super::exit::{NO_INPUT, OrExit as _};
 
 /// Maximum number of bytes in one read.
@@ -39,21 +39,18 @@ const CTRL_Z: u8 = 0x1a;
 /// Why an input is no text. The lines before the fault were returned. A retry fails again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TextError {
-    /// A line has the pattern of UTF-16, but the input does not begin with its byte order mark.
+    /// The input has the NUL bytes of UTF-32, or those of UTF-16 without its byte order mark.
     #[error(
-        "the text looks like UTF-16, but does not begin with its byte order mark; save it as UTF-8, or convert it with \
-         `iconv -f UTF-16LE -t UTF-8` (or UTF-16BE)"
+        "the text looks like UTF-16 without its byte order mark, or like UTF-32; save it as UTF-8, or convert it with \
+         `iconv -f UTF-16LE -t UTF-8` (or UTF-16BE, UTF-32)"
     )]
-    Unmarked,
-    /// The bytes do not have the encoding that the byte order mark names.
+    Unsupported,
+    /// The input begins with the byte order mark of UTF-16, but does not have that encoding throughout.
     #[error(
-        "the text begins with the byte order mark of UTF-{bits}, but is cut off, damaged, or continues in another \
+        "the text begins with the byte order mark of UTF-16, but is cut off, damaged, or continues in another \
          encoding; save it again as UTF-8"
     )]
-    Damaged {
-        /// The size of a code unit: 16 or 32.
-        bits: usize,
-    },
+    Damaged,
 }
 
 /// Reads a whole text file.
@@ -92,7 +89,7 @@ impl<R: Read> Text<R> {
         Self {
             source,
             buffer: vec![0; READ_BYTES],
-            decoder: Decoder::default(),
+            decoder: Decoder::Undecided(Vec::new()),
             held: Vec::new(),
             is_inside_line: false,
             ends_at_cr: None,
@@ -189,8 +186,8 @@ impl<R: Read> Text<R> {
             let length = memchr(b'\n', rest).unwrap_or(rest.len());
             let (mut line, has_end) = (rest.split_at(length).0, length < rest.len());
             if start > 0 || !is_inside_line {
-                if looks_like_utf16(self.held.get(start..).unwrap_or_default()) {
-                    self.end = Some(Err(TextError::Unmarked));
+                if is_wide(self.held.get(start..).unwrap_or_default(), line) {
+                    self.end = Some(Err(TextError::Unsupported));
                     break;
                 }
                 while let Some(rest) = line.strip_prefix(&[CTRL_Z]).unwrap_or(line).strip_prefix(BOM) {

@@ -23,8 +23,7 @@ fn utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
 fn saved_forms_give_the_plain_text_however_the_reads_divide_them() {
     let plain = "a\t1\n\nzwölf \u{a0a}\u{1f600}\n";
     let marked = format!("\u{feff}{}", plain.replace('\n', "\r\n"));
-    let utf32 = |bytes: fn(u32) -> [u8; 4]| marked.chars().map(u32::from).flat_map(bytes).collect();
-    let forms: [Vec<u8>; 10] = [
+    let forms: [Vec<u8>; 8] = [
         marked.clone().into(),
         plain.replace('\n', "\r").into(),
         plain.replace('\n', "\r\r\n").into(),
@@ -33,8 +32,6 @@ fn saved_forms_give_the_plain_text_however_the_reads_divide_them() {
         plain.replace('\n', "\n\x1a\u{feff}").into(),
         utf16(&marked, u16::to_le_bytes),
         utf16(&marked, u16::to_be_bytes),
-        utf32(u32::to_le_bytes),
-        utf32(u32::to_be_bytes),
     ];
     for form in forms {
         for step in 1..=form.len() {
@@ -56,11 +53,27 @@ fn other_bytes_stay() {
 
 #[test]
 fn utf16_without_a_leading_mark_is_rejected_after_the_earlier_lines() {
-    for text in ["1\n2\n", "\r\nk\t日本\r\n", "ключ\tда\n", "no line end", "\u{feff}a\tb\r\n"] {
+    for text in ["1\n2\n", "\r\nk\t日本\r\n", "ключ\tда\r\n", "no line end", "\u{feff}a\tb\r\n"] {
         for bytes in [u16::to_le_bytes, u16::to_be_bytes] {
             let input = [b"first\n".to_vec(), utf16(text, bytes)].concat();
-            assert_eq!(read(&input, 100), (b"first\n".into(), Some(TextError::Unmarked)), "{text}");
+            assert_eq!(read(&input, 100), (b"first\n".into(), Some(TextError::Unsupported)), "{text}");
         }
+    }
+}
+
+#[test]
+fn utf32_is_rejected() {
+    for bytes in [u32::to_le_bytes, u32::to_be_bytes] {
+        let input: Vec<u8> = "\u{feff}ключ\n".chars().map(u32::from).flat_map(bytes).collect();
+        assert_eq!(read(&input, 100), (Vec::new(), Some(TextError::Unsupported)));
+    }
+}
+
+#[test]
+fn first_line_is_returned_without_a_further_read() {
+    for line in [&b"\n"[..], b"1\n"] {
+        let mut text = Text::new(line.chain(&b"later\n"[..]));
+        assert_eq!(text.next_chunk().unwrap().unwrap(), line);
     }
 }
 
@@ -68,7 +81,7 @@ fn utf16_without_a_leading_mark_is_rejected_after_the_earlier_lines() {
 fn damaged_utf16_is_rejected_after_the_earlier_lines() {
     for damage in [&b"x"[..], b"\0\xd8", b"\0\xd8x\0", b"\0\xdc"] {
         let input = [b"\xff\xfea\0\n\0b\0", damage].concat();
-        assert_eq!(read(&input, 100), (b"a\n".into(), Some(TextError::Damaged { bits: 16 })));
+        assert_eq!(read(&input, 100), (b"a\n".into(), Some(TextError::Damaged)));
     }
 }
 
@@ -78,9 +91,9 @@ fn other_encoding_after_utf16_is_rejected_after_the_earlier_lines() {
     let other_order = utf16("\u{feff}b\r\n", u16::to_be_bytes);
     for appended in [&b"b\t12\r\n"[..], b"b\t1\r\nc\t2\r\n", b"b\t1\nc\t2\n", b"\xe4b\r\n", &other_order] {
         let input = [b"\xff\xfea\0\n\0", appended].concat();
-        assert_eq!(read(&input, 100), (b"a\n".into(), Some(TextError::Damaged { bits: 16 })), "{appended:?}");
+        assert_eq!(read(&input, 100), (b"a\n".into(), Some(TextError::Damaged)), "{appended:?}");
     }
-    for (text, bytes) in ["ਪਰ", "晚上\n", "天地"]
+    for (text, bytes) in ["ਪਰ ਪਰ", "晚上\n", "天地"]
         .into_iter()
         .flat_map(|it| [(it, u16::to_le_bytes as fn(_) -> _), (it, u16::to_be_bytes)])
     {

@@ -65,20 +65,13 @@ pub(crate) fn versions(files: &[PathBuf]) -> Versions {
 }
 
 /// Reads a text file, such as one with an access token. Accepts the byte order marks and the UTF-16 that Windows tools write.
+/// Invalid bytes become U+FFFD, which a reader of secrets must reject.
 ///
 /// # Errors
 /// When the file cannot be read.
 pub fn read_text(path: &Path) -> io::Result<String> {
     let bytes = std::fs::read(path)?;
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let units = bytes.chunks(2).filter_map(|pair| pair.try_into().ok()).map(unit);
-        String::from_utf16_lossy(&units.collect::<Vec<_>>())
-    };
-    let text = match bytes.as_slice() {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
-        _ => String::from_utf8_lossy(&bytes).into_owned(),
-    };
+    let (text, _, _) = encoding_rs::UTF_8.decode(&bytes);
     // Remove all byte order marks, not only a leading one: a file made by concatenating others can have several.
     Ok(text.replace('\u{feff}', ""))
 }
