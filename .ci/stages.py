@@ -56,6 +56,7 @@ WHEEL = "target/ci/wheel"
 FAST_WHEEL = "target/ci/wheel-release"
 OLD = "target/ci/broky-old"
 OLD_WHEEL = "target/ci/wheel-old"
+REFUSED = "target/ci/broky-refused"
 SIM = "target/sim/sim"
 SEED_TESTS = "--profile sim --locked --package broky-sim --test seeds"
 # Without optimization, the harness would need two cores for the usual rate of 5,000 messages a second.
@@ -108,7 +109,7 @@ TABLE = [
     Stage("build-go", (), COMPUTES, "the package for Go, and so Go's standard library", "go build -C examples -o /dev/null worker.go",
           tools=("languages",), variables={"GOCACHE": str(ROOT / "target/go"), "CGO_ENABLED": "0"}),
     Stage("build-old", (), COMPUTES, "the last release, with little optimization",
-          f'install "$(scripts/build-released last --dev)" {OLD}', tools=("linux", "history")),
+          f'install "$(scripts/build-released last --dev)" {OLD}', tools=("linux", "history"), locks="released"),
 
     Stage("tests", GATE, STRAINS, "the README's test command", from_readme("cargo test --workspace"),
           needs=("clippy",), tools=("linux",), locks="debug", variables=CLIPPY),
@@ -282,18 +283,8 @@ TABLE = [
           tools=("linux",), locks="release"),
     Stage("build-dist", (), COMPUTES, "the static program with link-time optimization", "scripts/build-static",
           tools=("linux",), minutes_max=HOURS),
-    Stage("build-0.2.0", (), COMPUTES, "release 0.2.0, with little optimization", "scripts/build-released 0.2.0 --dev",
-          tools=("linux", "history"), locks="released"),
-    Stage("build-0.4.0", (), COMPUTES, "release 0.4.0, with little optimization", "scripts/build-released 0.4.0 --dev",
-          tools=("linux", "history"), locks="released"),
-    Stage("build-0.5.0", (), COMPUTES, "release 0.5.0 and its Python client, with little optimization", """
-          scripts/build-released 0.5.0 --dev
-          "$(scripts/build-released 0.5.0 --source)/scripts/build-wheel" --dev --out target/ci/wheel-0.5.0""",
-          tools=("linux", "history", "wheels"), locks="released", variables={"CARGO_INCREMENTAL": "0"}),
-    Stage("build-0.6.0", (), COMPUTES, "release 0.6.0, with little optimization", "scripts/build-released 0.6.0 --dev",
-          tools=("linux", "history"), locks="released"),
-    Stage("build-0.3.0", (), COMPUTES, "release 0.3.0, with little optimization", "scripts/build-released 0.3.0 --dev",
-          tools=("linux", "history"), locks="released"),
+    Stage("build-refused", (), COMPUTES, "the newest release whose nodes are refused, with little optimization",
+          f'install "$(scripts/build-released 0.6.0 --dev)" {REFUSED}', tools=("linux", "history"), locks="released"),
     Stage("build-old-wheel", (), COMPUTES, "the Python client of the last release, without optimization",
           f'"$(scripts/build-released last --source)/scripts/build-wheel" --dev --out {OLD_WHEEL}',
           tools=("linux", "history", "wheels"), variables={"CARGO_INCREMENTAL": "0"}),
@@ -321,26 +312,8 @@ TABLE = [
     Stage("released-programs", LONG, STRAINS, "the last release's own tests, checks and examples, on today's packages and nodes",
           f"scripts/check released-programs --binary {BROKY} --wheel {WHEEL}/*.whl", needs=("build-release", "build-wheel", "build-go"),
           tools=("linux", "history", "languages", "curl", "browser", "jwt", "mosquitto", "openssl"), minutes_max=HOURS),
-    Stage("upgrade-0.6.0", LONG, STRAINS, "the upgrade from 0.6.0",
-          f"scripts/check upgrade --binary {BROKY} --release 0.6.0 --old target/released/0.6.0/broky-dev",
-          needs=("build-release", "build-0.6.0", "build-go"), tools=("linux", "history", "languages", "clients")),
-    Stage("upgrade-0.5.0", LONG, STRAINS, "the upgrade from 0.5.0, with its workers, and the refusal of newer features meanwhile", f"""
-          scripts/check upgrade --binary {BROKY} --release 0.5.0 --old target/released/0.5.0/broky-dev
-          scripts/check upgrade-workers --binary {BROKY} --wheel {WHEEL}/*.whl --release 0.5.0 \\
-              --old target/released/0.5.0/broky-dev --old-wheel target/ci/wheel-0.5.0/*.whl""",
-          needs=("build-release", "build-wheel", "build-0.5.0", "build-go"), tools=("linux", "history", "adapters", "languages")),
-    Stage("upgrade-0.4.0", LONG, STRAINS, "the upgrade from 0.4.0, and the packages for TypeScript and Go at its nodes", f"""
-          scripts/check upgrade --binary {BROKY} --release 0.4.0 --old target/released/0.4.0/broky-dev
-          scripts/check clients --binary {BROKY} --old target/released/0.4.0/broky-dev older""",
-          needs=("build-release", "build-0.4.0", "build-go"), tools=("linux", "languages")),
-    Stage("upgrade-0.3.0", LONG, STRAINS, "the upgrade from 0.3.0, and the refusal of newer features meanwhile", f"""
-          scripts/check upgrade --binary {BROKY} --release 0.3.0 --old target/released/0.3.0/broky-dev
-          scripts/check jobs --binary {BROKY} --old target/released/0.3.0/broky-dev older""",
-          needs=("build-release", "build-0.3.0")),
-    Stage("upgrade-0.2.0", LONG, STRAINS, "the upgrade and the Kafka source's handover, from 0.2.0", f"""
-          scripts/check upgrade --binary {BROKY} --release 0.2.0 --old target/released/0.2.0/broky-dev
-          scripts/check kafka --binary {BROKY} --old target/released/0.2.0/broky-dev check_released""",
-          needs=("build-release", "build-0.2.0"), tools=("clients",)),
+    Stage("refusal", LONG, WAITS, "a node that is too old and today's node refuse each other",
+          f"scripts/check refusal --binary {BROKY} --old {REFUSED}", needs=("build-release", "build-refused")),
     Stage("release", LONG, STRAINS, "builds and installs the files of a release",
           "scripts/release --binary target/static/release/broky; scripts/check package target/files",
           needs=("build-dist", "build-fast-wheel"),
@@ -397,7 +370,7 @@ TABLE = [
           needs=("build-release", "build-harness"), tools=("linux", "nats", "network-lab")),
     Stage("networks", LONG, MEASURES, "lost zones, and slow, distant, saturated and cut links, with real TCP",
           f"scripts/check networks --binary {BROKY}; scripts/check links --binary {BROKY} --wheel {FAST_WHEEL}/*.whl",
-          needs=("build-release", "build-0.2.0", "build-fast-wheel"), tools=("linux", "root", "network-lab")),
+          needs=("build-release", "build-fast-wheel"), tools=("linux", "root", "network-lab")),
     Stage("kubernetes", LONG, STRAINS, "the Helm chart on a real Kubernetes, under load",
           f"scripts/check kubernetes --binary {BROKY}", needs=("build-release",), tools=("linux", "root", "kubernetes", "helm")),
     Stage("sim-long", LONG, COMPUTES, "new seeds of the simulator: the table of accidents, and $SEEDS or 20,000 runs", """

@@ -36,9 +36,9 @@ jobs:
           - name: environments
             stages: environments properties
           - name: workers
-            stages: month upgrade-workers upgrade-0.5.0 upgrade-0.6.0 released-programs python-long
+            stages: month upgrade-workers released-programs python-long
           - name: nodes
-            stages: from-git upgrade-0.2.0 upgrade-0.3.0 upgrade-0.4.0 accept-long crowd retries bench-scripts
+            stages: from-git refusal accept-long crowd retries bench-scripts
     steps:
       - uses: actions/checkout@v7
         with:

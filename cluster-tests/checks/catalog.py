@@ -29,6 +29,7 @@ CHECKS = {
     "threads": "cluster/threads.py",
     "interface": "compatibility/interface.py",
     "released-programs": "compatibility/released_programs.py",
+    "refusal": "compatibility/refusal.py",
     "upgrade": "compatibility/upgrade.py",
     "upgrade-workers": "compatibility/upgrade_workers.py",
     "environments": "harness/environments.py",

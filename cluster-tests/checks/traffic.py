@@ -10,7 +10,7 @@ import re
 import subprocess
 import threading
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -121,16 +121,11 @@ class Reader:
     def __init__(self, client: Client) -> None:
         self.client = client
         self.counts: Counts = Counter()
-        self.may_skip = False  # whether missing messages are only counted
-        self.skipped: set[tuple[str, str]] = set()
 
     def missing(self, expected: Counts) -> Counts:
         """Checks the new lines, and returns the expected messages that have not arrived yet."""
         self.client.check()
         for key, payload in self.client.take():
-            if self.may_skip and int(payload) > self.counts[key]:
-                self.skipped.update((key, str(number)) for number in range(self.counts[key], int(payload)))
-                self.counts[key] = int(payload)
             count_next(self.client.name, self.counts, key, payload)
         return expected - self.counts
 
@@ -158,12 +153,12 @@ class Group:
             if member is stored_of:
                 self.stored.update(messages)
 
-    def wait_for_all(self, pushed: Counts, excused: Collection[tuple[str, str]] = ()) -> None:
+    def wait_for_all(self, pushed: Counts) -> None:
         expected = {(key, str(number)) for key, count in pushed.items() for number in range(count)}
 
         def has_all() -> bool:
             self.collect()
-            return self.deliveries.keys() >= expected.difference(excused)
+            return self.deliveries.keys() >= expected
 
         wait_for(f"group {self.name} gets all {len(expected)} messages", has_all)
         assert self.deliveries.keys() <= expected, f"group {self.name} got messages that were not pushed"

@@ -10,7 +10,7 @@ import broky
 import pytest
 from celery.app.task import Context
 
-from checks.script import released_source
+from checks.script import RELEASES, released_source
 
 
 class Header:
@@ -43,10 +43,10 @@ def fill_values(client):
 
 @functools.cache
 def released(adapter):
-    """An adapter of 0.5.0, on today's client."""
+    """An adapter of the last release, on today's client."""
     package = sys.modules.setdefault("released_broky", types.ModuleType("released_broky"))
     try:
-        package.__path__ = [str(released_source("0.5.0") / "python" / "package" / "broky")]
+        package.__path__ = [str(released_source(RELEASES[-1]) / "python" / "package" / "broky")]
     except SystemExit:
-        pytest.skip("this checkout lacks the history with 0.5.0")
+        pytest.skip("this checkout lacks the history with the last release")
     return importlib.import_module(f"released_broky.{adapter}")

@@ -11,7 +11,7 @@ import pytest
 from adapters_support import Header, fill_values, released
 from broky.celery import Backend, ResultLostError, _ended, _results, _values
 from broky.testing import Node
-from celery.exceptions import BackendStoreError, ChordError
+from celery.exceptions import ChordError
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from conftest import IS_LONG, SECONDS, long_only, until
 from test_celery import Shop
@@ -266,5 +266,4 @@ def test_results_and_chords_work_beside_the_released_backend(app, client):
         assert header.sent == [[0, 1]] and sender.get_result(f"g{n}.1") == 1
     assert not client.values("celery/chord-*")
     app.backend.mark_as_done("large", "x" * (2 << 20))
-    with pytest.raises(BackendStoreError, match="needs version 0.6.0"):
-        app.AsyncResult("large", backend=backends[1]).get(SECONDS)
+    assert app.AsyncResult("large", backend=backends[1]).get(SECONDS) == "x" * (2 << 20)

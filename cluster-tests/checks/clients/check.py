@@ -26,7 +26,7 @@ from checks.clients import bad_links, progress, tls
 from checks.clients.language_load import Load, ask, wait_until_empty
 from checks.clients.languages import Call, Client, Driver, install_go, install_typescript, run
 from checks.nodes import FOUR_WORKERS, Cluster, Node, Processes, get, port_of, post, wait_for
-from checks.script import ROOT, need_binary, new_parser, side_by_side
+from checks.script import ROOT, new_parser, side_by_side
 
 FROZEN_SECONDS_MAX = 5
 # The nodes freeze in turn, until each language has had a subscriber at a frozen node.
@@ -37,14 +37,12 @@ COMMANDS: dict[str, list[str]] = {}  # the driver of each language
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART")
-    parser.add_argument("--old", type=need_binary, help="release 0.4.0, instead of a stand-in for it")
     parser.add_argument("--timed", action="store_true", help=f"on a quiet host: a frozen node may cost {FROZEN_SECONDS_MAX} s")
     options = parser.parse_args()
     parts = {part.__name__: partial(part, options.binary) for part in (kills, calls, links, bad_input, security, services)}
     parts["variables"] = partial(tls.check, options.binary, COMMANDS)
     parts["progress"] = partial(progress.check, options.binary, COMMANDS)
     parts["freezes"] = partial(freezes, options.binary, options.timed)
-    parts["older"] = partial(older, options.binary, options.old)
     with Processes() as owner, ThreadPoolExecutor() as pool:
         typescript = pool.submit(install_typescript, owner.folder / "typescript")
         COMMANDS.update(go=install_go(owner.folder / "go"), typescript=typescript.result())
@@ -171,19 +169,15 @@ class Proxy(BaseHTTPRequestHandler):
             self.seen.add(request)
 
 
-class OldNode(BaseHTTPRequestHandler):
-    """Rejects `heartbeat_ms` with the words of release 0.4.0, and sends other subscribers to a node."""
+class DeafNode(BaseHTTPRequestHandler):
+    """Sends subscribers to a node, and rejects their reports of progress."""
 
     node: str
 
     def do_GET(self) -> None:
-        reason = 'unknown parameter "heartbeat_ms": this path takes pattern, partition, from, after, ids, name and token'
-        refusal = f"400 -\r\n\r\n{json.dumps({'code': 'MALFORMED', 'reason': reason, 'retry': False})}"
-        answer = refusal if "heartbeat_ms" in self.path else f"307 -\r\nlocation: http://{self.node}{self.path}\r\n\r\n"
-        self.wfile.write(f"HTTP/1.0 {answer}".encode())
+        self.wfile.write(f"HTTP/1.0 307 -\r\nlocation: http://{self.node}{self.path}\r\n\r\n".encode())
 
     def do_POST(self) -> None:
-        """A failed report of progress must not disturb a subscriber."""
         self.wfile.write(b"HTTP/1.0 404 -\r\n\r\n")
 
 
@@ -198,8 +192,16 @@ def stand_in(cluster: Cluster, handler: type[BaseHTTPRequestHandler]) -> str:
 def calls(binary: str) -> str:
     with Cluster(binary, *FOUR_WORKERS, size=1) as cluster:
         lossy = partial(lost_answers, stand_in(cluster, Proxy))
-        for_each_language(cluster, values, resume, names, slow_job, partial(lost_job, cluster), clean_stop, verdicts, lossy)
+        deaf = partial(failed_reports, stand_in(cluster, DeafNode))
+        for_each_language(cluster, values, resume, names, slow_job, partial(lost_job, cluster), clean_stop, verdicts, lossy, deaf)
     return "values, resuming, names, schedules, slow and lost jobs, a clean stop, failing handlers and lost answers"
+
+
+def failed_reports(address: str, client: Client) -> None:
+    """A failed report of progress must not disturb a subscriber."""
+    subscriber = Client(client.driver, [address]).subscribe("unreported")
+    client("push", "unreported", "x").result()
+    assert subscriber.expect("message") == ["x"]
 
 
 def values(client: Client) -> None:
@@ -517,13 +519,3 @@ def change_token(cluster: Cluster, renewing: list[Client], fixed: Client) -> Non
     for client, subscriber in zip(renewing, subscribers):
         client("push", "own", "renewed").result()
         assert subscriber.expect("message") == ["renewed"]
-
-
-def older(binary: str, old: str | None) -> str:
-    with Cluster(old or binary, *FOUR_WORKERS, size=1) as cluster:
-        address = cluster.clients[0] if old else stand_in(cluster, OldNode)
-        for driver in drivers(cluster):
-            subscriber = Client(driver, [address]).subscribe("k")
-            Client(driver, cluster.clients)("push", "k", "x").result()
-            assert subscriber.expect("message") == ["x"]
-    return f"subscribers work with {'release 0.4.0' if old else 'a stand-in for release 0.4.0'}"

@@ -148,7 +148,7 @@ class Load:
 
     def wait_for_progress(self) -> None:
         before = self.progress()
-        # Enough jobs for all handlers, because the takers of 0.5.0 do not take turns.
+        # Enough jobs for all handlers.
         self.enqueue_burst(run_ms=500)
 
         def has_risen(name: str) -> bool:

@@ -44,9 +44,8 @@ def install_package(project: Path, source: Path) -> None:
 
 
 def drivers_of(source: Path) -> Path:
-    """The drivers in this checkout, or in the source of a release. Releases up to 0.6.0 have them in another folder."""
-    folder = source / DRIVERS.relative_to(ROOT)
-    return folder if folder.exists() else source / "scripts" / "check" / "drivers"
+    """The drivers in this checkout, or in the source of a release."""
+    return source / DRIVERS.relative_to(ROOT)
 
 
 def install_typescript(folder: Path, source: Path = ROOT, driver: Path | None = None) -> list[str]:

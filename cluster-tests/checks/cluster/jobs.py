@@ -14,7 +14,7 @@ from functools import partial
 
 from checks.clients.languages import run
 from checks.nodes import FOUR_WORKERS, Cluster, post
-from checks.script import ROOT, choose, need_binary, need_tool, new_parser, parts_of, two_at_a_time
+from checks.script import ROOT, choose, need_tool, new_parser, parts_of, two_at_a_time
 
 SCHEDULED = 100_000
 
@@ -22,11 +22,8 @@ SCHEDULED = 100_000
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART")
-    parser.add_argument("--old", metavar="PATH", help="a binary of release 0.3.0; adds the part `older`")
     options = parser.parse_args()
     parts = parts_of((scheduled, dead, workers, failover, requests, lock), options.binary)
-    if options.old:
-        parts["older"] = partial(older, options.binary, options.old)
     two_at_a_time(choose(parts, options.parts))
 
 
@@ -167,35 +164,3 @@ def lock(binary: str) -> str:
         holder.kill()
         holder.communicate(timeout=60)
     return "a paused holder lost its lock, and neither its command nor that of a killed one ran on"
-
-
-def older(binary: str, old: str) -> str:
-    """Two nodes are upgraded, and one is not."""
-    old = need_binary(old, "scripts/build-released 0.3.0")
-    with Cluster(old, *FOUR_WORKERS, has_data=True) as cluster:
-        groups = [f"g{n}" for n in range(6)]
-        for group in groups:
-            cluster.create_group(group, "k")
-        cluster.binary = binary
-        for node in cluster.nodes[:2]:
-            node.binary = binary
-            cluster.replace(node)
-        commands = [("push", "k", "--delay", "1s"), ("push", "k", "--priority", "1"), ("push", "k", "--retain", "--if-absent"),
-                    ("push", "k", "--retain", "--ttl", "1s", "--announce-expiry"), ("lock", "l", "--", "true"),
-                    *(("jobs", group, "--state", "dead", "--retry") for group in groups)]
-        for node in cluster.nodes:
-            for name, *flags in commands:
-                said = cluster.output(name, "--server", node.address, *flags, data=b"x", code=1)
-                assert "0.4.0" in said or "upgrade" in said, said
-            for path in ("/v1/push/k?delay_ms=5", "/v1/push/k?retain=true&if_absent=true", *(f"/v1/groups/{it}/take" for it in groups)):
-                assert post(node.address, path)[0] >= 400, path
-        for group in groups:
-            for option in ("--backoff", "--max-attempts"):
-                cluster.output("groups", "--admin", cluster.admins[0], "update", group, option, "2", code=1)
-        assert not cluster.output("sub", "k", "--from", "earliest", "--until-end", "--quiet")
-        cluster.nodes[2].binary = binary
-        cluster.replace(cluster.nodes[2])
-        cluster.wait_for("all nodes know it", lambda: all(post(it, "/v1/push/k?delay_ms=5")[0] == 200 for it in cluster.clients))
-        for command in commands:
-            cluster.output(*command, data=b"x")
-    return "all nodes refused the new features while a node of 0.3.0 lived"

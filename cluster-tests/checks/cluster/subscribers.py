@@ -172,7 +172,7 @@ def check_shards(options: Namespace) -> str:
 def main() -> None:
     parser = new_parser(__doc__)
     add_gateway(parser)
-    parser.add_argument("--old", type=need_binary, help="the program of an earlier release")
+    parser.add_argument("--old", type=need_binary, help="the program of the last release")
     parser.add_argument("--nodes", type=int, default=9)
     parser.add_argument("--workers", default="4")
     parser.add_argument("--subscribers", type=int, default=90_000)

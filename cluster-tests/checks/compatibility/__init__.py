@@ -1,1 +1,1 @@
-"""Checks against older releases: upgrades, and the interfaces of the clients."""
+"""Checks against releases: upgrades, the refusal of a node that is too old, and the interfaces of the clients."""

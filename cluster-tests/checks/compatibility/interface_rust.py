@@ -99,7 +99,7 @@ def compare(old: Docs, source: Path, name: str) -> Iterator[str]:
     for crate in CRATES:
         baseline = WORK / f"{crate}.json"
         baseline.write_text(json.dumps(old[crate]))
-        # Without --release-type, the step from 0.3 to 0.4 would allow every change.
+        # Without --release-type, a new minor version would allow every change.
         done = subprocess.run(["cargo-semver-checks", "semver-checks", "--release-type", "minor", "--color", "never",
                                "--baseline-rustdoc", baseline, "--current-rustdoc", WORK / name / f"doc/{crate}.json"],
                               capture_output=True, text=True, check=False)

@@ -1,30 +1,21 @@
-"""Upgrades a cluster of a release to this version, one node at a time and under load.
+"""Upgrades a cluster of the last release to this version, one node at a time and under load.
 
-    scripts/check upgrade [--binary target/release/broky] [--release VERSION] [--old PATH]
+    scripts/check upgrade [--binary target/release/broky] [--old PATH]
 
 Five nodes with four workers are upgraded as docs/upgrades.md says, each to another number of workers. No message, retained value,
 position of a group or job of a backlog may be lost, and no subscriber may get a gap notice. With three copies on five nodes, each
 node fetches history and values from the other version. Meanwhile, the new binary starts on the data directories of a stopped old
 cluster, whose groups must return, and whose loss must be reported. At the end, the cluster must refuse an old node.
-The rest depends on the release:
+The check also covers:
 
-    before 0.4.0  MQTT clients are refused until the last node is upgraded.
-    from 0.4.0    Scheduled jobs, dead letters, and the queues and QoS 2 state of MQTT sessions must survive. Two more clusters have
-                  an accident in the middle of their upgrade, and only an upgraded node keeps its copies. The status must
-                  report that loss beside an old node, after the last upgrade, and after a further restart.
-    only 0.4.0    While an old node lives, an enqueue and a rate are refused. Afterwards they work, and an old worker gets the jobs.
-    from 0.5.0    Enqueued jobs, names, schedules, rates and MQTT's bodies must survive. Programs on the released and on today's
-                  packages for TypeScript and Go run through the upgrade. They need go, node and npm.
-    only 0.5.0    While an old node lives, a time limit and `fair` are refused. Afterwards they work.
-    from 0.6.0    A time limit and `fair` must survive. The files of a planned stop must load whole, and a set `--memory` must
-                  hold as much history.
-    only 0.6.0    The retry keys and resume tokens of `PubSub` must work at nodes of both versions.
-    from 0.7.0    So must short tokens, and retries of each kind over HTTP and `PubSub`, with and without users.
-                  A cluster with TLS and users must upgrade with its present certificates.
-
-Release 0.2.0 has no backlogs, and saves no groups. Its nodes can skip messages when their copies fall out of sync, which a busy
-machine causes. So a subscriber at such a node may miss a few messages, and a group may miss the same ones. New
-subscriptions may miss none.
+    queues     Scheduled and enqueued jobs, dead letters, names, schedules, rates, a time limit and `fair` must survive.
+    MQTT       So must the sessions' queues, their QoS 2 state, and stored bodies.
+    packages   Programs on the released and on today's packages for TypeScript and Go run through the upgrade. They need go, node and npm.
+    accidents  Two more clusters have an accident in the middle of their upgrade, and only an upgraded node keeps its copies. The
+               status must report that loss beside an old node, after the last upgrade, and after a further restart.
+    history    The files of a planned stop must load whole, and a set `--memory` must hold as much history.
+    retries    Short tokens, and retries of each kind over HTTP and `PubSub`, must work at nodes of both versions, with and without users.
+    TLS        A cluster with TLS and users must upgrade with its present certificates.
 
 The nodes advertise a port that refuses connections. A client therefore uses only the node that it was given, and this node
 forwards its pushes. Clients of both versions take turns.
@@ -44,7 +35,6 @@ from typing import Any, Protocol, TypeVar
 
 from checks.clients.language_load import Background
 from checks.compatibility.upgrade_bodies import Bodies
-from checks.compatibility.upgrade_grpc import check_retry_keys
 from checks.compatibility.upgrade_history import check_history, check_saved_files
 from checks.compatibility.upgrade_jobs import EnqueuedJobs
 from checks.compatibility.upgrade_limits import TimeLimits
@@ -58,8 +48,7 @@ from checks.script import RELEASES, ROOT, need_binary, new_parser, run_part, sid
 from checks.traffic import KEYS, Client, Counts, Group, Producer, Reader, start_client
 
 T = TypeVar("T")
-WITHOUT_MQTT = ("0.2.0", "0.3.0")
-BEFORE_0_5 = (*WITHOUT_MQTT, "0.4.0")
+RELEASE = RELEASES[-1]
 TODAYS_LEVEL = 11  # see ring/src/level.rs
 OLD_WORKERS = 4
 NEW_WORKERS = (1, 4, 16, 2, 7)  # by node
@@ -68,7 +57,6 @@ FEW_VBUCKETS = ("--vbuckets", "64")  # each one costs an unoptimized node time i
 TICK_SECONDS = 0.5  # of each producer. With 1,000 messages a second, five unoptimized nodes would saturate two cores
 VALUES = 1000  # retained values before the upgrade
 VALUES_PER_STAGE = 100  # replaced, and as many added
-SKIPPED_MAX = 0.01  # the share of the messages that subscribers at nodes of 0.2.0 may miss
 TAKEN = 200  # messages that a short-lived member of a group takes
 # The groups of the stopped cluster: the pattern and the options of each.
 DEFINITIONS: dict[str, tuple[str, dict[str, str]]] = {
@@ -80,33 +68,25 @@ DEFINITIONS: dict[str, tuple[str, dict[str, str]]] = {
 
 def main() -> None:
     parser = new_parser(__doc__)
-    parser.add_argument("--release", choices=RELEASES[1:], default=RELEASES[-1],
-                        help="the old version (default %(default)s)")
-    parser.add_argument("--old", metavar="PATH", help="its binary (default target/released/RELEASE/broky)")
+    parser.add_argument("--old", metavar="PATH", default=str(ROOT / "target/released" / RELEASE / "broky"),
+                        help=f"the binary of the last release (default target/released/{RELEASE}/broky)")
     options = parser.parse_args()
-    default = str(ROOT / "target/released" / options.release / "broky")
-    options.old = need_binary(options.old or default, f"scripts/build-released {options.release}")
+    options.old = need_binary(options.old, "scripts/build-released last")
     version = subprocess.check_output([options.old, "--version"], text=True).strip()
-    # Release 0.2.0 calls itself 0.1.0.
-    if options.release.replace("0.2.0", "0.1.0") not in version:
-        parser.error(f"{options.old} is {version}, but --release is {options.release}")
+    if RELEASE not in version:
+        parser.error(f"{options.old} is {version}, but the last release is {RELEASE}")
     with Processes() as owner:
         # The compilers end before any node starts, so they take no time from a deadline.
-        drivers = {} if options.release in BEFORE_0_5 else install_packages(owner.folder, options.release)
+        drivers = install_packages(owner.folder, RELEASE)
         parts = {"rolling": partial(check_rolling_upgrade, options, drivers), "stopped": partial(check_data_directories, options)}
         passed = side_by_side(parts)
-    if options.release not in WITHOUT_MQTT:
-        passed &= side_by_side({f"accident, {old} old": partial(check_accident, options, old) for old in (0, 1)})
-    if options.release not in (*BEFORE_0_5, "0.5.0"):
-        passed &= side_by_side({"saved": partial(check_saved_files, options.old, options.binary),
-                                "history": partial(check_history, options.old, options.binary)})
-    if options.release == "0.6.0":
-        passed &= run_part("retry keys", partial(check_retry_keys, options.old, options.binary))
-    elif options.release not in (*BEFORE_0_5, "0.5.0"):
-        retries = partial(check_retries, options.old, options.binary, TODAYS_LEVEL)
-        passed &= run_part("retries", partial(retries, has_users=False))
-        passed &= run_part("retries of users", partial(retries, has_users=True))
-        passed &= run_part("TLS and users", partial(check_secure_cluster, options.old, options.binary))
+    passed &= side_by_side({f"accident, {old} old": partial(check_accident, options, old) for old in (0, 1)})
+    passed &= side_by_side({"saved": partial(check_saved_files, options.old, options.binary),
+                            "history": partial(check_history, options.old, options.binary)})
+    retries = partial(check_retries, options.old, options.binary, TODAYS_LEVEL)
+    passed &= run_part("retries", partial(retries, has_users=False))
+    passed &= run_part("retries of users", partial(retries, has_users=True))
+    passed &= run_part("TLS and users", partial(check_secure_cluster, options.old, options.binary))
     sys.exit(0 if passed else 1)
 
 
@@ -117,7 +97,6 @@ class MixedCluster(Cluster):
         super().__init__(options.old, "--memory", MEMORY, *flags, size=size, has_data=True)
         self.add_flags("--advertise", self.free_address(), "--workers", str(OLD_WORKERS))
         self.old, self.new, self.size = options.old, options.binary, size
-        self.is_0_2 = options.release == "0.2.0"
 
     def start_new(self, n: int) -> None:
         node = self.nodes[n]
@@ -143,7 +122,7 @@ class MixedCluster(Cluster):
         return dict(self.subscribe("latest", n, "v.*", "--from", "latest", "--until-end").finish().take())
 
     def wait_for_values(self, n: int, values: dict[str, str]) -> None:
-        """Reads single values at node `n`. With an old leader, a read can miss the newest write."""
+        """Reads single values at node `n`."""
         def has_value(key: str) -> bool:
             return get(self.clients[n], f"/v1/values/{key}") == values[key]
 
@@ -214,7 +193,7 @@ class Sleepers:
     """Scheduled jobs, dead letters, and messages for an MQTT session that is offline. Each step of the upgrade adds one of each."""
 
     NAME = "reminders"
-    LARGE = 4096  # a cluster without nodes of 0.4.0 stores such a message apart from the queues
+    LARGE = 4096  # the cluster stores such a message apart from the queues
 
     def __init__(self, cluster: MixedCluster) -> None:
         self.cluster = cluster
@@ -283,67 +262,6 @@ class Exchanges:
         return "exchanges with QoS 2 continued"
 
 
-class Queues:
-    """Groups with one pushed job each. They are many, so that their coordinators have both versions."""
-
-    NAMES = tuple(f"queue{number}" for number in range(6))
-
-    def __init__(self, cluster: MixedCluster) -> None:
-        self.cluster = cluster
-        for name in self.NAMES:
-            cluster.create_group(name, name)
-            cluster.push(b"pushed\n", name)
-        self.definitions = {name: cluster.definition(name) for name in self.NAMES}
-
-    def run(self, *arguments: str) -> tuple[int, str]:
-        done = subprocess.run([self.cluster.new, *arguments], capture_output=True, text=True, check=False, timeout=60)
-        return done.returncode, done.stdout + done.stderr
-
-    def check_refusals(self, new: int, old: int) -> None:
-        """Tries the new calls at a node of each version."""
-        servers = self.cluster.clients
-        for name in self.NAMES:
-            calls: list[tuple[str, ...]] = [("groups", "update", name, "--rate", "5", "--admin", self.cluster.admins[new])]
-            for server in (servers[new], servers[old]):
-                calls += [("enqueue", name, "refused", "--name", "n", "--timeout", "30", "--server", server),
-                          ("enqueue", f"new-{name}", "refused", "--create", "--timeout", "30", "--server", server)]
-            for call in calls:
-                self.check_refusal(call)
-            self.cluster.wait_for_group(name, "the group is unharmed", backlog_messages=1, lost_messages=0)
-            equal(self.cluster.definition(name)[1].get("rate", "none"), "none", f"the rate of {name}")
-            # The refused call may have created its queue, which 0.4.0 can run too.
-            assert not self.cluster.group(f"new-{name}").get("backlog_messages"), "a refused enqueue has added its job"
-
-    def check_refusal(self, call: tuple[str, ...]) -> None:
-        """A coordinator that moves meanwhile can fail a call for another reason."""
-        for _ in range(5):
-            code, said = self.run(*call)
-            assert code != 0, f"{call} succeeds beside an old node: {said}"
-            if "0.5.0" in said or "all nodes to be upgraded" in said:
-                return
-            time.sleep(1)
-        raise AssertionError(f"{call} does not name the upgrade as its cure: {said}")
-
-    def check(self) -> str:
-        server = ("--server", self.cluster.clients[0])
-        for name in self.NAMES:
-            self.cluster.check_definition(name, self.definitions[name])
-
-            def is_enqueued(name: str = name) -> bool:
-                return self.run("enqueue", name, "named", "--name", "n", *server)[0] == 0
-
-            self.cluster.wait_for(f"{name} takes a job", is_enqueued)
-            for call in (("enqueue", name, "later", "--delay", "100ms", *server),
-                         ("groups", "update", name, "--rate", "20", "--admin", self.cluster.admins[0])):
-                code, said = self.run(*call)
-                assert code == 0, f"{call} fails after the upgrade: {said}"
-            worker = start_client(self.cluster, f"old-{name}", "sub", name, "--group", name, "--count", "3", "--quiet",
-                                  "--format", r"%k %p\n", binary=self.cluster.old, server=self.cluster.clients[0])
-            equal(sorted(payload for _, payload in worker.finish().take()), ["later", "named", "pushed"], f"the jobs of {name}")
-            self.cluster.wait_for_group(name, "the old worker has acknowledged the jobs", backlog_messages=0, lost_messages=0)
-        return "enqueues and rates were refused until the last node, and then old workers ran the jobs"
-
-
 class Work:
     """The clients of the rolling upgrade: a producer and a subscriber at each node, retained values, and two groups.
 
@@ -355,8 +273,6 @@ class Work:
         nodes = range(cluster.size)
         self.producers = [Producer(cluster.client("producer", n, "push", "--keyed"), f"m.{n + 1}", TICK_SECONDS) for n in nodes]
         self.readers = [Reader(cluster.subscribe("subscriber", n, "m.*", "--from", "earliest")) for n in nodes]
-        for reader in self.readers:
-            reader.may_skip = cluster.is_0_2
         self.busy, self.parked = Group("busy"), Group("parked")
         self.values: dict[str, str] = {}
 
@@ -394,9 +310,7 @@ class Work:
         """Replaces some values and adds others. Half of the first values stay as the old version stored them."""
         keys = range(n * VALUES_PER_STAGE, (n + 1) * VALUES_PER_STAGE)
         self.retain(n, {f"v.{key + added}": f"through n{n + 1}" for key in keys for added in (0, VALUES)})
-        # Beside nodes of 0.2.0, a read without a local copy can time out: see docs/upgrades.md.
-        if not self.cluster.is_0_2 or n + 1 == self.cluster.size:
-            self.cluster.wait_for_values(n, {f"v.{key}": self.values[f"v.{key}"] for key in keys[::5]})
+        self.cluster.wait_for_values(n, {f"v.{key}": self.values[f"v.{key}"] for key in keys[::5]})
 
     def join(self, group: Group, n: int, *flags: str) -> Client:
         member = self.cluster.subscribe(group.name, n, "m.*", "--group", group.name, "--from", "earliest", *flags)
@@ -449,16 +363,14 @@ class Work:
         self.join(self.parked, 0)
         fresh = self.read_afresh([0, self.cluster.size - 1], pushed)
         for group in (self.busy, self.parked):
-            group.wait_for_all(pushed, {message for reader in self.readers for message in reader.skipped})
+            group.wait_for_all(pushed)
         for reader in (*self.readers, *fresh):
             reader.missing(pushed)
             assert reader.counts == pushed, f"{reader.client.name} got messages that were not pushed"
         total = sum(pushed.values())
-        skipped = sum(len(reader.skipped) for reader in self.readers)
-        assert skipped <= total * SKIPPED_MAX, f"subscribers at old nodes missed {skipped} messages"
         repeats = sum(sum(group.deliveries.values()) - len(group.deliveries) for group in (self.busy, self.parked))
         return (f"{total} messages of {len(pushed)} key_partitions and {len(self.values)} values are complete; "
-                f"the groups got all messages, and {repeats} again; old nodes skipped {skipped}")
+                f"the groups got all messages, and {repeats} again")
 
 
 def until(what: str, find: Callable[[], T | None]) -> T:
@@ -478,14 +390,11 @@ def check_rolling_upgrade(options: argparse.Namespace, drivers: dict[str, list[s
     with MixedCluster(options, len(NEW_WORKERS), *FEW_VBUCKETS) as cluster:
         work = Work(cluster)
         work.fill()
-        backlog = None if cluster.is_0_2 else Backlog(cluster)
-        sleepers = None if options.release in WITHOUT_MQTT else Sleepers(cluster)
-        exchanges = None if options.release in WITHOUT_MQTT else Exchanges(cluster)
-        queues = Queues(cluster) if options.release == "0.4.0" else None
-        subjects: list[Subject] = []
-        if options.release not in BEFORE_0_5:
-            subjects = [EnqueuedJobs(cluster), StoredSchedules(cluster), Bodies(cluster),
-                        TimeLimits(cluster, has_old_level=options.release == "0.5.0"), Programs(cluster, drivers)]
+        backlog = Backlog(cluster)
+        sleepers = Sleepers(cluster)
+        exchanges = Exchanges(cluster)
+        subjects: list[Subject] = [EnqueuedJobs(cluster), StoredSchedules(cluster), Bodies(cluster), TimeLimits(cluster),
+                                   Programs(cluster, drivers)]
         # The load begins last, because it slows the preparations down.
         work.start()
         for n, node in enumerate(cluster.nodes):
@@ -496,33 +405,24 @@ def check_rolling_upgrade(options: argparse.Namespace, drivers: dict[str, list[s
             cluster.wait_until_ready()
             uses = [Background(partial(subject.use, n)) for subject in subjects]
             work.change_values(n)
-            if backlog:
-                backlog.add(n, node.name)
-            if sleepers:
-                sleepers.add(n, node.name)
+            backlog.add(n, node.name)
+            sleepers.add(n, node.name)
             committed = work.catch_up()
-            work.readers[n].may_skip = False
             still_old = [n + 1] if n + 1 < cluster.size else []
             work.read_afresh([n, *still_old], committed)
             work.advance(work.parked, n)
             for use in uses:
                 use.finish()
-            if queues and n in (1, cluster.size - 2):
-                queues.check_refusals(n, n + 1)
-            if still_old and options.release in WITHOUT_MQTT:
-                equal(try_connect(node), Reason.UNAVAILABLE, "the CONNACK while a node is older")
             print(f"{node.name} runs the new version with --workers {NEW_WORKERS[n]}: {time.monotonic() - begun:.0f} s", flush=True)
-        outcome = work.finish() + (f"; {backlog.drain()}" if backlog else "")
+        outcomes = [work.finish(), backlog.drain()]
         cluster.wait_until_ready()
-        outcome += f"; {sleepers.check()}" if sleepers else ""
-        outcome += f"; {exchanges.check()}" if exchanges else ""
-        outcome += f"; {queues.check()}" if queues else ""
-        outcome += "".join(f"; {subject.check()}" for subject in subjects)
+        outcomes += [sleepers.check(), exchanges.check()]
+        outcomes += [subject.check() for subject in subjects]
         check_mqtt(cluster)
         check_old_node_is_refused(cluster)
         data = cluster.nodes[0].report("/status")["outlook"]["data"]
         assert "last loss" not in data, f"the upgrade alone is reported as a loss: {data}"
-    return outcome
+    return "; ".join(outcomes)
 
 
 def wait_for_loss(cluster: Cluster, nodes: list[Node], words: str) -> None:
@@ -581,16 +481,13 @@ def check_accident(options: argparse.Namespace, old: int) -> str:
         survivor.send_signal(signal.SIGCONT)
         cluster.wait_until_ready()
         kept = cluster.latest(0)
-        # A leader of 0.4.0 begins empty. A later one continues from the survivor's copy.
-        may_lose = old and options.release in BEFORE_0_5
-        assert kept.items() <= values.items() if may_lose else kept == values, f"{len(kept)} values are left, or some are wrong"
+        assert kept == values, f"{len(kept)} values are left, or some are wrong"
         later = {f"v.later.{key}": "second" for key in range(VALUES_PER_STAGE)}
         cluster.retain(2, later)
         for n in range(cluster.size):
             cluster.wait_for_values(n, later)
             assert cluster.latest(n) == kept | later, f"n{n + 1} has other values than n1"
-        # The status of 0.4.0 has no words about the data.
-        wait_for_loss(cluster, cluster.nodes[:2] if may_lose else cluster.nodes, " vbuckets ")
+        wait_for_loss(cluster, cluster.nodes, " vbuckets ")
         if old:
             cluster.wait_until_may_stop(crashed[1])
             crashed[1].stop()
@@ -601,14 +498,13 @@ def check_accident(options: argparse.Namespace, old: int) -> str:
         survivor.stop()
         cluster.start()
         wait_for_loss(cluster, [survivor], " vbuckets ")
-    return f"{len(kept)} of {len(values)} values are kept, all nodes agree, and the loss stays reported"
+    return f"all {len(values)} values are kept, all nodes agree, and the loss stays reported"
 
 
 def check_data_directories(options: argparse.Namespace) -> str:
     """Stops all old nodes, and starts the new version on their data directories."""
     cluster = MixedCluster(options, 3)
     nodes = range(cluster.size)
-    groups = {} if cluster.is_0_2 else DEFINITIONS
 
     def identity(n: int) -> Any:
         view = cluster.nodes[n].report("/status")["cluster"]
@@ -623,10 +519,10 @@ def check_data_directories(options: argparse.Namespace) -> str:
 
     with cluster:
         push("before")
-        for name, (pattern, settings) in groups.items():
+        for name, (pattern, settings) in DEFINITIONS.items():
             cluster.create_group(name, pattern, **settings)
             cluster.wait_until_defined(name)
-        definitions = {name: cluster.definition(name) for name in groups}
+        definitions = {name: cluster.definition(name) for name in DEFINITIONS}
         for node in cluster.nodes:
             cluster.wait_until_may_stop(node)
         before = identity(0)
@@ -643,8 +539,8 @@ def check_data_directories(options: argparse.Namespace) -> str:
         pushed = push("after")
         for n in nodes:
             Reader(cluster.subscribe("earliest", n, "after.*", "--from", "earliest")).wait_for(pushed)
-        for name, (pattern, _) in groups.items():
+        for name, (pattern, _) in DEFINITIONS.items():
             cluster.check_definition(name, definitions[name])
             jobs = sum(count for key, count in pushed.items() if key.startswith(pattern.rstrip("*")))
             cluster.wait_for_group(name, f"group {name} reads the new messages", lag_messages=jobs)
-    return f"cluster {before[0]} returned from the data directories of the old version with {len(groups)} groups, and takes pushes"
+    return f"cluster {before[0]} returned from the data directories of the old version with {len(DEFINITIONS)} groups, and takes pushes"

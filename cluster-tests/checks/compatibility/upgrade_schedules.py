@@ -9,7 +9,7 @@ from checks.mqtt.wire import equal
 from checks.nodes import Cluster
 
 QUEUE = "calendar"
-# Forms and zones that 0.5.0 accepts. The rules of these zones have not changed since.
+# The rules of these zones are the same in both versions.
 ZONES = {
     "30 2 1 7 *": "Europe/Berlin",
     "15 30 2 1 JAN,JUL *": "US/Eastern",

@@ -1,6 +1,6 @@
-"""Runs the workers and adapters of a release beside today's, while three nodes are upgraded one at a time.
+"""Runs the workers and adapters of the last release beside today's, while three nodes are upgraded one at a time.
 
-    scripts/check upgrade-workers [--binary target/release/broky] [--wheel FILE] [--release VERSION] --old PATH --old-wheel FILE
+    scripts/check upgrade-workers [--binary target/release/broky] [--wheel FILE] --old PATH --old-wheel FILE
 
 One machine has the released packages for Python, TypeScript and Go, and one has today's. Both run from the beginning, under load,
 on the same queues, schedule and groups of Channels. No accepted work may be lost. On old, on mixed and on new nodes, each
@@ -22,7 +22,7 @@ from checks.mqtt.wire import equal
 from checks.nodes import Cluster, Processes
 from checks.script import RELEASES, need_binary, new_parser, released_source, run_part
 
-# A task and a result that just fit into one message. Release 0.5.0 cannot read them in another form.
+# A task and a result that just fit into one message.
 ARGUMENT_BYTES = 700_000
 RESULT_BYTES = 1_000_000
 
@@ -30,12 +30,11 @@ RESULT_BYTES = 1_000_000
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--wheel", type=Path, help="today's Python package (default: the one that Python can import)")
-    parser.add_argument("--release", choices=RELEASES[RELEASES.index("0.5.0"):], default=RELEASES[-1])
     parser.add_argument("--old", type=partial(need_binary, command="scripts/build-released last"), required=True, metavar="PATH")
     parser.add_argument("--old-wheel", type=Path, required=True, metavar="FILE", help="the Python package of the release")
     options = parser.parse_args()
     with Processes() as owner:
-        packages = {"old": Packages(owner.folder / "old", options.old_wheel, released_source(options.release)),
+        packages = {"old": Packages(owner.folder / "old", options.old_wheel, released_source(RELEASES[-1])),
                     "new": Packages(owner.folder / "new", options.wheel)}
         passed = run_part("workers of both versions", partial(check_upgrade, options, packages))
     sys.exit(0 if passed else 1)
@@ -59,8 +58,7 @@ def check_upgrade(options: argparse.Namespace, packages: dict[str, Packages]) ->
             load.wait_for_progress()
             if node is cluster.nodes[1]:
                 pairs.check("mixed")
-        # Each machine has three workers. Those of 0.5.0 in Node and Go count as one member.
-        members = 5 if options.release == "0.5.0" else 6
+        members = sum(len(machine.workers) for machine in machines)
         load.wait_for("the workers are members without a restart", lambda: len(cluster.group(JOBS).get("members", ())) >= members)
         pairs.check("new")
         return f"{load.finish()}; both versions read {len(pairs.results)} results of tasks and chords"

@@ -185,7 +185,6 @@ class LabNode(Node):
         super().__init__(lab, f"n{host}", lab.binary, "--workers", "4", *flags, addresses=addresses)
         self.lab = lab
         self.host = host
-        # Release 0.2.0 would reject the flag --insecure.
         self.wrapper = lab.on_host(host, "env", "BROKY_INSECURE=true")
 
     def get(self, path: str, seconds: float = 5) -> str | None:

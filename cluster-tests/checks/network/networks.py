@@ -1,9 +1,8 @@
 """Checks the promises on slow, distant, saturated and cut links, with real TCP and four workers per node. Needs root.
 
-    scripts/check networks [--binary target/release/broky] [--old target/released/0.2.0/broky-dev] [PART ...]
+    scripts/check networks [--binary target/release/broky] [PART ...]
 
     zones      3 to 9 nodes join zone by zone. Pushes resume within 5 s after the loss of each zone.
-    upgrade    The same after a rolling upgrade from --old, whose first zone had most votes.
     nearby     A subscriber reads in its zone, leaves it with its node, and returns.
     large      The largest message crosses 1 Mbit/s once: to and from a client, and between nodes.
     saturated  Sixteen producers saturate 100 or 10 Mbit/s for a minute. No follower leaves an ISR.
@@ -27,7 +26,7 @@ from checks.network.clients import Flow, Probe, Watch, command, producer, subscr
 from checks.network.lab import QUEUE_MS, Lab, ip, peers
 from checks.network.parts import run
 from checks.nodes import MIB
-from checks.script import ROOT, need_binary, new_parser
+from checks.script import new_parser
 
 THREE = [0, 1, 2]
 DEPARTURES = "broky_replication_departures_total"
@@ -81,17 +80,6 @@ def zones(args: Namespace) -> str:
             grow(net, layout)
             times.append(f"{layout} {lose_each_zone(net, layout):.1f} s")
     return ", ".join(times)
-
-
-def upgrade(args: Namespace) -> str:
-    with Lab(need_binary(args.old, "scripts/build-released 0.2.0 --dev"), 6) as net:
-        nodes = grow(net, "aaabc")
-        net.binary = args.binary
-        assert len(net.status(0)["cluster"]["raft"]["voters"]) == 5
-        for node in nodes:
-            net.restart(node)
-            net.wait_for("ready nodes", lambda: net.is_ready() and net.is_whole())
-        return f"pushes resume within {lose_each_zone(net, 'aaabc'):.1f} s"
 
 
 def nearby(args: Namespace) -> str:
@@ -273,7 +261,6 @@ def alone(args: Namespace) -> str:
 
 def main() -> None:
     parser = new_parser(__doc__)
-    parser.add_argument("--old", default=str(ROOT / "target/released/0.2.0/broky-dev"))
-    parts = [zones, upgrade, nearby, large, saturated, slow, flooded, distant, vanished, alone]
+    parts = [zones, nearby, large, saturated, slow, flooded, distant, vanished, alone]
     run(parser, {**{part.__name__: part for part in parts}, "cut": cut_link},
         light=("zones", "nearby", "large", "slow", "cut", "vanished", "alone"))

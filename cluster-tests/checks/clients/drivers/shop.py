@@ -1,6 +1,6 @@
 """The Python side of a site: it calls Celery, runs consumers of Channels, and enqueues and runs plain jobs.
 
-It runs on today's package and on that of 0.5.0. Its input and output are those of driver.mjs.
+It runs on today's package and on that of the last release. Its input and output are those of driver.mjs.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A Celery application for the nodes in `$SERVERS`. It runs on today's package and on that of 0.5.0.
+"""A Celery application for the nodes in `$SERVERS`. It runs on today's package and on that of the last release.
 
 The worker `$HOST` appends each step of a task to the file `$LEDGER`, which no broker can lose.
 """
