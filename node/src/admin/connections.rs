@@ -7,19 +7,20 @@ use http::StatusCode;
 
 use super::Admin;
 use super::report::load::CloseError;
-use super::routes::query_value;
+use crate::gateway::Query;
 use crate::worker::{LoadReport, PublicId, Selection};
 
 const LIMIT_DEFAULT: usize = 100;
 const LIMIT_MAX: usize = 1_000;
 
 pub(super) async fn list(admin: Arc<Admin>, Call { query, .. }: Call) -> Answer {
+    let query = Query::parse(&query);
     let selection = match parse(&query) {
         Ok(selection) => selection,
         Err(reason) => return Answer::text(StatusCode::BAD_REQUEST, reason),
     };
     let mut report = admin.all_load(&selection).await;
-    if report.is_partial && query_value(&query, "wait").is_none_or(|wait| wait != b"false") {
+    if report.is_partial && query.first("wait").is_none_or(|wait| wait != b"false") {
         tokio::time::sleep(LoadReport::MEASURING_TIME).await;
         report = admin.all_load(&selection).await;
     }
@@ -46,12 +47,10 @@ fn may_see_keys(admin: &Admin) -> bool {
     admin.config.has_identities() || !is_wider
 }
 
-fn parse(query: &str) -> Result<Selection, String> {
+fn parse(query: &Query) -> Result<Selection, String> {
     let text = |name: &str| {
-        query_value(query, name)
-            .map(String::from_utf8)
-            .transpose()
-            .map_err(|_| format!("{name} must be a text in UTF-8"))
+        let text = query.first(name).map(|value| String::from_utf8(value.to_vec()));
+        text.transpose().map_err(|_| format!("{name} must be a text in UTF-8"))
     };
     let limit = text("limit")?.map_or(Some(LIMIT_DEFAULT), |digits| digits.parse().ok());
     let limit = limit.filter(|limit| *limit <= LIMIT_MAX).ok_or_else(|| format!("limit must be 0 to {LIMIT_MAX}"))?;

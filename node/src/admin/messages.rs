@@ -18,8 +18,8 @@ use tokio::sync::Semaphore;
 
 use super::Admin;
 use super::report::messages::{FOUND_MAX, Wanted};
-use super::routes::query_value;
 use crate::access::User;
+use crate::gateway::Query;
 
 /// A node gathers at most this many searches at a time.
 const SEARCHES_MAX: usize = 4;
@@ -79,15 +79,16 @@ pub(super) fn is_wider(admin: IpAddr, clients: IpAddr) -> bool {
 
 /// Reads `pattern=P&from=F&limit=N`. The error names the wrong parameter.
 fn parse(query: &str) -> Result<Wanted, String> {
-    let pattern = query_value(query, "pattern").ok_or("?pattern= is missing")?;
+    let query = Query::parse(query);
+    let pattern = query.first("pattern").ok_or("?pattern= is missing")?.to_vec();
     Pattern::parse(&pattern).map_err(|error| format!("the pattern is not valid: {error}"))?;
-    let is_for_retained = match query_value(query, "from").as_deref() {
+    let is_for_retained = match query.first("from") {
         None | Some(b"newest") => false,
         Some(b"retained") => true,
         Some(_) => return Err("from must be newest or retained".to_owned()),
     };
-    let number = |digits| String::from_utf8(digits).ok()?.parse().ok();
-    let limit = query_value(query, "limit").map_or(Some(LIMIT_DEFAULT), number);
+    let number = |digits| str::from_utf8(digits).ok()?.parse().ok();
+    let limit = query.first("limit").map_or(Some(LIMIT_DEFAULT), number);
     let limit = limit.filter(|limit| (1..=FOUND_MAX).contains(limit));
     Ok(Wanted { pattern, is_for_retained, limit: limit.ok_or(format!("limit must be 1 to {FOUND_MAX}"))? })
 }

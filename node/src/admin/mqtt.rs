@@ -7,7 +7,7 @@ use broky_mqtt::{Remedy, Selection};
 use http::StatusCode;
 
 use super::Admin;
-use super::routes::query_value;
+use crate::gateway::Query;
 
 const PARAMETERS: [&str; 4] = ["client", "prefix", "user", "offline_seconds"];
 
@@ -32,9 +32,10 @@ pub(super) async fn end(admin: Arc<Admin>, Call { query, .. }: Call, remedy: Rem
 }
 
 fn parse(query: &str) -> Result<Selection, String> {
-    let text = |name: &str| match query_value(query, name).map(String::from_utf8) {
+    let query = Query::parse(query);
+    let text = |name: &str| match query.first(name).map(str::from_utf8) {
         None => Ok(None),
-        Some(Ok(text)) if !text.is_empty() => Ok(Some(text)),
+        Some(Ok(text)) if !text.is_empty() => Ok(Some(text.to_owned())),
         Some(_) => Err(format!("{name} must be a text in UTF-8, and not empty")),
     };
     let seconds = text("offline_seconds")?.map(|text| text.parse()).transpose();

@@ -15,10 +15,10 @@ use broky_ring::command::{Command, Effect, Outcome};
 use broky_ring::state::NodeRefusal;
 use futures_util::FutureExt as _;
 use http::StatusCode;
-use percent_encoding::percent_decode_str;
 
 use super::{Admin, connections, copies, foreign, groups, json, messages, metrics, mqtt};
 use crate::audit::Audit;
+use crate::gateway::Query;
 use crate::worker::{Recovery, ToWorker, WorkerStats};
 
 /// The routes of one node.
@@ -103,7 +103,8 @@ pub(super) fn routes(admin: &Arc<Admin>) -> Vec<Route> {
 /// The URL ends with `?key=K&partition=P`, where P is the key_partition. Both values are percent-encoded, so they can
 /// hold any bytes.
 async fn explain(admin: Arc<Admin>, Call { query, .. }: Call) -> Answer {
-    let value = |name| query_value(&query, name);
+    let query = Query::parse(&query);
+    let value = |name| query.first(name).map(<[u8]>::to_vec);
     let Some(key) = value("key") else { return Answer::text(StatusCode::BAD_REQUEST, "?key= is missing") };
     match admin.explain(key, value("partition").unwrap_or_default()).await {
         Some(explained) => Answer::json(&explained),
@@ -111,14 +112,8 @@ async fn explain(admin: Arc<Admin>, Call { query, .. }: Call) -> Answer {
     }
 }
 
-/// The value of a parameter in a URL's query, decoded as HTML forms encode it: `+` is a space.
-pub(super) fn query_value(query: &str, name: &str) -> Option<Vec<u8>> {
-    let (_, value) = query.split('&').filter_map(|pair| pair.split_once('=')).find(|(key, _)| *key == name)?;
-    Some(percent_decode_str(&value.replace('+', " ")).collect())
-}
-
 fn is_on(query: &str, name: &str) -> bool {
-    query_value(query, name).is_some_and(|value| value == b"true")
+    Query::parse(query).first(name).is_some_and(|value| value == b"true")
 }
 
 async fn drain(admin: Arc<Admin>, Call { name, query, .. }: Call) -> Answer {

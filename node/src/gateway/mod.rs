@@ -31,6 +31,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub(crate) use self::grpc::{StandardServices, serve_lobby};
 use self::http::WebPages;
 pub(crate) use self::http::jobs;
+pub(crate) use self::http::query::Query;
 pub use self::http::{JsonMessage, json_of_job, json_of_message, message_of_json};
 use self::mqtt::Proof;
 use self::sniff::{Replayed, Sniffed, sniff};

@@ -18,7 +18,7 @@ mod member;
 mod pages;
 mod progress;
 mod push;
-mod query;
+pub(super) mod query;
 mod queue;
 mod read;
 mod request;

@@ -10,11 +10,11 @@ use super::answer::Failure;
 const PARAMETER_BYTES: usize = 128;
 
 /// The parameters that no route has taken yet. The values can hold any bytes.
-pub(super) struct Query(Vec<(Bytes, Bytes)>);
+pub(crate) struct Query(Vec<(Bytes, Bytes)>);
 
 impl Query {
     /// Decodes as HTML forms and `URLSearchParams` encode.
-    pub(super) fn parse(query: &str) -> Self {
+    pub(crate) fn parse(query: &str) -> Self {
         let decode = |text: &str| Bytes::from_iter(percent_decode_str(&text.replace('+', " ")));
         let pairs = query.split('&').filter(|pair| !pair.is_empty());
         let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
@@ -24,6 +24,11 @@ impl Query {
     /// About the memory of the parameters, or of the lists that a route makes of them.
     pub(super) fn bytes(&self) -> usize {
         self.0.iter().map(|(name, value)| PARAMETER_BYTES + name.len() + value.len()).sum()
+    }
+
+    /// The first value of a parameter. The admin port reads its parameters so, and ignores the others.
+    pub(crate) fn first(&self, name: &str) -> Option<&[u8]> {
+        self.0.iter().find(|(it, _)| *it == name).map(|(_, value)| value.as_ref())
     }
 
     /// Takes all values of a parameter.
