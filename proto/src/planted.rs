@@ -127,6 +127,8 @@ pub enum Bug {
     DiscardSurvivor,
     /// After a leader change, a producer sends to the new leader while earlier messages of the vbucket wait in the old lane.
     OvertakeOldLane,
+    /// After a node has refused a request under overload, it passes on the producer's next request before the retry.
+    OvertakeRefused,
     /// When other groups fill a node, the limit of a backlog follows its size downwards, and new jobs displace scheduled ones.
     ErodeBacklog,
     /// The evictable values of a share compete with those of all other users.
@@ -187,7 +189,7 @@ impl Bug {
     ];
 
     /// Every bug that the simulator of the data plane can plant.
-    pub const ALL: [Self; 61] = [
+    pub const ALL: [Self; 62] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -242,6 +244,7 @@ impl Bug {
         Self::ForgetHolders,
         Self::DiscardSurvivor,
         Self::OvertakeOldLane,
+        Self::OvertakeRefused,
         Self::ErodeBacklog,
         Self::EvictAcrossShares,
         Self::BacklogTakesShare,
@@ -309,6 +312,7 @@ impl Bug {
             Self::ForgetHolders => "forget-holders",
             Self::DiscardSurvivor => "discard-survivor",
             Self::OvertakeOldLane => "overtake-old-lane",
+            Self::OvertakeRefused => "overtake-refused",
             Self::ErodeBacklog => "erode-backlog",
             Self::EvictAcrossShares => "evict-across-shares",
             Self::BacklogTakesShare => "backlog-takes-share",

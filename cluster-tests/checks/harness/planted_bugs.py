@@ -80,6 +80,7 @@ BUGS = (
     "reorder-part",
     "gaps-of-one-part",
     "overtake-old-lane",
+    "overtake-refused",
     *BUGS_OF_CROWDS,
     *BUGS_FOR_RULES,
 )
@@ -131,6 +132,7 @@ OPTIONS = {
     "spare-needed-copy": f"{LIGHT} replicas=2 min_isr=2 shop_every_ms=0 stop_every_ms=0 sick_every_ms=4000",
     "evict-oldest-first": f"{FLOOD} flood_per_mille=800 ttl_ms=0",
     "keep-expired": f"{FLOOD} flood_per_mille=100 ttl_ms=50",
+    "overtake-refused": f"{LIGHT} shop_every_ms=0 overload_per_mille=100 push_every_ms=10",
     "keep-waiting": f"groups=4 {BUSY_GROUPS}",
     "unfenced-dead-letter": f"groups=6 {BUSY_GROUPS} nodes=3 replicas=3 isolate_every_ms=3000 change_every_ms=0 total_every_ms=0",
 }

@@ -57,13 +57,13 @@ fn pushes_and_subscribers_satisfy_the_rules_and_the_history_checker() {
     let mut all = Coverage::default();
     for seed in 0..8 {
         // The checker knows no times to live.
-        let options = Options { ttl_ms: 0, ..small(seed) };
+        let options = Options { ttl_ms: 0, overload_per_mille: seed % 2 * 100, ..small(seed) };
         let report = sim::run(&options, How { is_recorded: true, ..How::default() });
         assert_eq!(report.failure, None, "{options}");
         assert_eq!(sim::judge(&report.history), None, "{options}");
         all.add(&report.coverage);
     }
-    let counts = [all.acked, all.shown, all.forwarded, all.deaths, all.elections];
+    let counts = [all.acked, all.shown, all.forwarded, all.overloads, all.deaths, all.elections];
     assert!(counts.into_iter().all(|count| count > 0), "{all}");
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use broky_delivery::{Delivery, RelayId, SubscriptionId};
 use broky_proto::id::{Epoch, Lineage, Member, NodeId, VBucketId};
 use broky_replication::link::LinkNotice;
-use broky_ring::command::IsrChange;
+use broky_ring::command::{Command, IsrChange};
 use bytes::Bytes;
 
 use crate::ids::{HistoryId, InboundId, ReaderId, SessionId, UpstreamId};
@@ -168,6 +168,17 @@ impl Proposals {
     pub fn is_empty(&self) -> bool {
         let Self { isr_changes, resign, extend, undrain } = self;
         isr_changes.is_empty() && resign.is_empty() && extend.is_empty() && undrain.is_empty()
+    }
+
+    /// The commands with which the shard's process `leader` makes these proposals.
+    pub fn into_commands(self, leader: Member) -> impl Iterator<Item = Command> {
+        let Self { isr_changes, resign, extend, undrain } = self;
+        let alter = (!isr_changes.is_empty()).then_some(Command::AlterIsr { leader, changes: isr_changes });
+        let resign = (!resign.is_empty()).then_some(Command::Resign { leader, vbuckets: resign });
+        let extend =
+            extend.into_iter().map(move |(vbucket, epoch, end)| Command::ExtendLineage { leader, vbucket, epoch, end });
+        let undrain = undrain.into_iter().map(|node| Command::Undrain { node });
+        alter.into_iter().chain(resign).chain(extend).chain(undrain)
     }
 }
 

@@ -14,9 +14,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
+use broky_host::worker::Steps;
 use broky_proto::wire::Push;
-use broky_shard::{Handling, PushSteps, ShardId, Waits};
-use bytes::Bytes;
+use broky_shard::{PushSteps, ShardId};
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, oneshot};
 
@@ -134,23 +134,18 @@ impl Intake {
 }
 
 impl Worker {
-    /// Hands out the request `key` in a task of its own, so that each message gets an outcome even when the call ends.
-    pub(super) fn hand_out_bulk(self: &Arc<Self>, key: usize, request: Bytes, push: Push, guard: oneshot::Sender<()>) {
+    /// Hands out a request in a task of its own, so that each message gets an outcome even when the call ends.
+    pub(super) fn hand_out_bulk(self: &Arc<Self>, mut steps: Steps, guard: oneshot::Sender<()>) {
         let worker = self.clone();
         spawn(async move {
-            let mut steps = PushSteps::new(push);
             let mut waited = Duration::ZERO;
-            let mut is_copied = true;
             let mut patience = ROOM_WAIT_MAX;
             while let Some(step) = steps.take(worker.step_work(waited)) {
                 worker.until_room(&mut patience).await;
                 let begun = Instant::now();
                 give_way().await;
                 let owners = worker.owners_of(&step);
-                is_copied &= worker.hand_out(request.clone(), step, (Waits::Request(key), Handling::Route));
-                if is_copied && steps.is_done() {
-                    worker.pushes.release(key);
-                }
+                worker.pass_on(|core, node, out| core.push_step(node, &mut steps, step, out));
                 worker.until_taken(&owners).await;
                 waited = begun.elapsed();
             }

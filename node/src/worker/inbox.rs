@@ -263,7 +263,7 @@ impl Worker {
                 }
                 ToWorker::Floors(floors) => self.act(|shard, out| shard.handle_floors(&floors, out)),
                 ToWorker::Publish(request) => drop(spawn(self.clone().publish(request))),
-                ToWorker::ForgetFailures(producer) => _ = self.route(|router, _| router.forget_failures(producer)),
+                ToWorker::ForgetFailures(producer) => self.shard.core_mut().forget_failures(producer),
                 ToWorker::Stop => return,
             }
             if inbox.is_empty() { slice.end() } else { slice.yield_if_over().await }
@@ -303,7 +303,7 @@ impl Worker {
     fn pass_to_shard(self: &Arc<Self>, post: Post) {
         let is_traffic = post.is_traffic();
         let pass = |shard: &mut Shard, out: &mut Outbox| shard.handle_post(&|| self.cluster_time.now_ns(), post, out);
-        if is_traffic { self.pass_on(pass) } else { self.act(pass) }
+        if is_traffic { self.pass_on(|core, node, out| core.act(node, out, pass)) } else { self.act(pass) }
     }
 
     fn logs(&self) -> Vec<HeldLog> {
@@ -341,7 +341,7 @@ impl Worker {
             connections: self.clients.connections(),
             subscriptions: shard.subscriptions(),
             interests: shard.delivery().interests(),
-            requests_waiting: self.pushes.waiting(),
+            requests_waiting: self.shard.core().requests.count(),
             blocks: shard.delivery().blocks(),
             memory_used_bytes: shard.memory_used(),
             memory_limits: self.memory_limits(),

@@ -9,15 +9,9 @@ use super::{Groups, Mqtt, Worker};
 impl Worker {
     /// Applies a newer cluster map.
     pub(crate) fn take_map(self: &Arc<Self>, map: Arc<ClusterMap>) {
-        self.act(|shard, out| {
-            shard.handle_map(&map, out);
-            self.note_recovered(shard);
-            // This function starts the groups itself, when the worker has the shard's map.
-            out.has_recovered = false;
-        });
         self.last_older.note(self.peers.borrowed_map().level());
         self.peers.set_map(map.clone());
-        self.route(|router, out| router.handle_map(self.peers.now(), &map, out));
+        self.drive(|core, node, out| core.handle_map(node, &map, out));
         self.prune_forwards();
         self.note_aside(map.aside() == Some(self.shard.read().config().me));
         Groups::of(self).handle_map();

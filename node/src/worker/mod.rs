@@ -5,6 +5,9 @@
 //! [`crate::threads`] runs one task of a worker at a time, but not always on the same thread. So a worker's cells are
 //! atomic, and no task ever waits for one.
 //!
+//! The worker's [core](broky_host::worker) decides about requests, messages and subscriptions. The worker drives it: it passes
+//! events to the core, and carries out the effects ([`Worker::dispatch`]).
+//!
 //! A worker consists of components. Each has its own file, and only the code in that file can change its fields. The
 //! methods of [`Worker`] are the steps that need several components, or that start tasks.
 //!
@@ -41,6 +44,7 @@ mod session;
 mod slice;
 mod stream_progress;
 mod subscriptions;
+mod surroundings;
 #[cfg(test)]
 mod testing;
 
@@ -51,8 +55,8 @@ use std::task::Poll;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use broky_control::ClusterTime;
+use broky_host::worker::OwnerTicket;
 use broky_proto::time::PushTime;
-use broky_proto::wire::Push;
 use broky_shard::{Outbox, Shard, ShardId};
 use tokio::sync::Notify;
 
@@ -84,6 +88,7 @@ use self::peer::peers::Peers;
 use self::peer::relays::Relays;
 use self::peer::replicate::Replication;
 use crate::backlogs::Hub;
+use crate::facts::shortages::Cause;
 use crate::memory::process::Guard;
 use crate::threads::{Cell, give_way};
 use connection::{Clients, ConnectionId};
@@ -91,10 +96,11 @@ use groups::{Groups, ResponseReceiver};
 use mqtt::Mqtt;
 pub(crate) use mqtt::Traffic as MqttTraffic;
 use openings::Openings;
-use own_shard::OwnShard;
+use own_shard::{Core, Effects, OwnShard, Stepped};
 use readers::Readers;
 use requests::Pushes;
 use responders::Departed;
+use surroundings::{Clock, Surroundings};
 
 /// The state of a worker.
 struct Worker {
@@ -123,11 +129,12 @@ struct Worker {
 
 impl Worker {
     fn new(config: &WorkerConfig, mut shard: Shard, out: Outbox) -> Self {
-        let peers = Peers::new(config);
+        let clock = Clock::start();
+        let peers = Peers::new(config, clock);
         // Timeouts can begin before the first tick.
         shard.handle_time(peers.now());
         Self {
-            shard: OwnShard::new(shard, out),
+            shard: OwnShard::new(shard, out, Surroundings::new(config, clock)),
             inboxes: config.inboxes.clone(),
             clients: Clients::new(config),
             pushes: Pushes::new(config),
@@ -152,46 +159,40 @@ impl Worker {
         self.shard.read().config().shard
     }
 
-    /// The time for the messages of `push`. Also advances the shard's clock. Reads each clock only when the shard needs it.
-    fn push_time(&self, push: &Push) -> PushTime {
-        if self.shard.read().has_followers() {
-            self.shard.write().handle_time(self.peers.task_time());
-        }
-        let cluster_ns = if push.has_ttl || push.has_retained || push.has_terms || push.is_read {
-            self.cluster_time.now_ns()
-        } else {
-            0
-        };
-        PushTime { unix_ns: now_unix_ns(), cluster_ns }
+    /// Calls `change` on the shard, and carries out the effects.
+    fn act<T>(self: &Arc<Self>, change: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
+        self.drive(|core, node, out| core.act(node, out, change))
     }
 
-    /// Calls `change` on the shard. Then carries out the actions that the shard has put into its outbox.
-    fn act<T>(self: &Arc<Self>, change: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
-        if self.peers.is_idle.get() {
-            self.shard.write().handle_time(self.peers.task_time());
-        }
-        let done = self.shard.change(change);
-        self.dispatch();
+    /// Like [`Worker::act`], for a change that needs no monotonic clock, or brings its own time.
+    fn act_quickly<T>(self: &Arc<Self>, change: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
+        let done = self.pass_on(|core, node, out| core.act(node, out, change));
         self.follow_up();
         done
     }
 
-    /// Like [`Worker::act`], for a push or a poll. These need no monotonic clock, and often leave the outbox empty.
-    fn act_quickly<T>(self: &Arc<Self>, change: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
-        let (done, has_actions) = self.shard.change(|shard, out| (change(shard, out), !out.is_empty()));
-        if has_actions {
-            self.dispatch();
-            self.follow_up();
-        } else {
-            self.shard.request_flush();
+    /// Runs any step of the core, and carries out the effects.
+    fn drive<T>(self: &Arc<Self>, step: impl FnOnce(&mut Core, &mut Surroundings, &mut Effects) -> T) -> T {
+        if self.peers.is_idle.get() {
+            self.shard.write().handle_time(self.peers.task_time());
         }
+        let done = self.pass_on(step);
+        self.follow_up();
         done
     }
 
-    /// Like [`Worker::act`], for a change that only passes traffic on. It starts no timer and needs no flush.
-    fn pass_on<T>(self: &Arc<Self>, change: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
-        let done = self.shard.change(change);
-        self.dispatch();
+    /// Like [`Worker::drive`], for a step that only passes traffic on. Unless it stores messages, it starts no timer of the
+    /// shard, and needs no flush.
+    #[inline]
+    fn pass_on<T>(self: &Arc<Self>, step: impl FnOnce(&mut Core, &mut Surroundings, &mut Effects) -> T) -> T {
+        let Stepped { done, effects, has_stored } = self.shard.step(step);
+        if let Some(effects) = effects {
+            self.dispatch(effects);
+        }
+        self.resume_histories();
+        if has_stored {
+            self.follow_up();
+        }
         done
     }
 
@@ -219,8 +220,7 @@ impl Worker {
 
     /// Seals and commits the open blocks.
     fn flush(self: &Arc<Self>) {
-        self.shard.change(Shard::flush);
-        self.dispatch();
+        self.pass_on(|core, node, out| core.act(node, out, Shard::flush));
         self.resume_ticks();
     }
 
@@ -242,12 +242,8 @@ impl Worker {
     async fn keep_expiring(self: Arc<Self>) {
         loop {
             let now = self.cluster_time.now_ns();
-            let announced = self.act(|shard, out| {
-                shard.handle_time(self.peers.now());
-                let time = PushTime { unix_ns: now_unix_ns(), cluster_ns: now };
-                shard.announce_expired(time, out).into_iter().chain(shard.evict_values(time, out)).min()
-            });
-            let Some(next) = self.shard.write().expire_values(now).into_iter().chain(announced).min() else {
+            let time = PushTime { unix_ns: now_unix_ns(), cluster_ns: now };
+            let Some(next) = self.drive(|core, node, out| core.expire_values(node, time, out)) else {
                 self.has_expiring_values.notified().await;
                 continue;
             };
@@ -283,46 +279,50 @@ impl Worker {
         }
     }
 
-    /// Carries out the actions that the shard has requested. Subscribers wake before pushes complete. So a message is
-    /// on its way to its subscribers before the producer gets its answer.
-    fn dispatch(self: &Arc<Self>) {
-        self.shard.take_actions(|outbox| {
-            self.send_posts(outbox);
-            if !outbox.wake.is_empty() {
-                self.readers.wake(outbox.wake.drain(..));
-            }
-            if outbox.has_link_actions() {
-                self.replication.dispatch(&self.shard.read(), outbox);
-                self.peers.dispatch(outbox);
-                self.dispatch_relays(outbox);
-            }
-            if std::mem::take(&mut outbox.has_new_wants) {
-                self.readers.opened.notify_one();
-                self.look_after_upstreams();
-            }
-            if std::mem::take(&mut outbox.has_expiring_values) {
-                self.has_expiring_values.notify_one();
-            }
-            if std::mem::take(&mut outbox.wants_floors) {
-                self.hub.wants_floors.notify_one();
-            }
-            // The remaining actions change the shard again, so its earlier frames must be on their way by now.
-            take_each(&mut outbox.cut, |id| self.cut(id));
-            take_each(&mut outbox.replies, |reply| self.reply(reply.ticket.waits, reply.outcome));
-            take_each(&mut outbox.handed, |handed| _ = self.take_handed(handed));
-            if std::mem::take(&mut outbox.has_recovered) {
-                self.handle_recovered();
-            }
+    /// Carries out the effects of a step.
+    fn dispatch(self: &Arc<Self>, mut effects: Box<Effects>) {
+        let Effects { shard: outbox, woken_sources, answers, to_forwarders, forwards, .. } = &mut *effects;
+        if !outbox.wake.is_empty() {
+            self.readers.wake(outbox.wake.drain(..));
+        }
+        take_each(woken_sources, |ticket| match ticket {
+            OwnerTicket::Group(ticket) => self.groups.polls.push(ticket),
+            OwnerTicket::Mqtt(ticket) => self.mqtt.polls.push(ticket),
         });
-        self.resume_histories();
+        if outbox.has_link_actions() {
+            self.replication.dispatch(&self.shard.read(), outbox);
+            self.peers.dispatch(outbox);
+            self.dispatch_relays(outbox);
+        }
+        take_each(answers, |answer| self.pushes.answer(answer.caller));
+        take_each(to_forwarders, |(queue, outcome)| queue.push(outcome.into()));
+        take_each(forwards, |(member, part)| self.forward(member, part));
+        self.notify_tasks(&mut effects);
+        // The remaining actions change the shard again, so its earlier frames must be on their way by now.
+        take_each(&mut effects.shard.cut, |id| self.cut(id));
+        if std::mem::take(&mut effects.shard.has_recovered) {
+            self.handle_recovered();
+        }
+        self.shard.recycle(effects);
     }
 
-    fn send_posts(&self, outbox: &mut Outbox) {
-        let posts = self.shard.write().take_posts(&|| self.cluster_time.now_ns(), outbox);
-        for (to, post) in posts {
-            #[expect(clippy::indexing_slicing, reason = "every worker of the node has an inbox")]
-            // The send fails only when the node stops.
-            let _ = self.inboxes[usize::from(to.0)].send(ToWorker::Post(post));
+    #[inline]
+    fn notify_tasks(self: &Arc<Self>, effects: &mut Effects) {
+        if std::mem::take(&mut effects.is_rerouting) {
+            self.pushes.rerouting.notify_one();
+        }
+        if std::mem::take(&mut effects.has_refused) {
+            self.hub.shortages.note(Cause::Overload);
+        }
+        if std::mem::take(&mut effects.shard.has_new_wants) {
+            self.readers.opened.notify_one();
+            self.look_after_upstreams();
+        }
+        if std::mem::take(&mut effects.shard.has_expiring_values) {
+            self.has_expiring_values.notify_one();
+        }
+        if std::mem::take(&mut effects.shard.wants_floors) {
+            self.hub.wants_floors.notify_one();
         }
     }
 }

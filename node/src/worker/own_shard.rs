@@ -1,4 +1,4 @@
-//! Holds the shard of a worker, collects the actions that the shard requests, and schedules flushes.
+//! Holds the core of a worker with its shard, collects the core's effects, and schedules flushes.
 
 use std::sync::OnceLock;
 use std::task::{Context, Waker};
@@ -6,12 +6,17 @@ use std::task::{Context, Waker};
 use atomic_refcell::{AtomicRef, AtomicRefCell, AtomicRefMut};
 use broky_shard::{Outbox, Shard};
 
+use super::peer::FrameQueue;
+use super::requests::Caller;
+use super::surroundings::Surroundings;
 use crate::threads::{Flag, is_last_ready};
 
+/// Another node gets the outcomes of its forwarded requests through a queue of frames.
+pub(super) type Core = broky_host::worker::Core<Caller, FrameQueue>;
+pub(super) type Effects = broky_host::worker::Effects<Caller, FrameQueue>;
+
 pub(super) struct OwnShard {
-    shard: AtomicRefCell<Shard>,
-    /// Actions that the shard has requested since the last [`OwnShard::take_actions`].
-    outbox: AtomicRefCell<Outboxes>,
+    state: AtomicRefCell<State>,
     is_flush_due: Flag,
     /// Whether the running task will look at `is_flush_due` itself.
     is_flush_held: Flag,
@@ -19,19 +24,31 @@ pub(super) struct OwnShard {
     flusher: OnceLock<Waker>,
 }
 
-/// An outbox is large, so it changes hands in a box, and is used again.
-struct Outboxes {
-    current: Box<Outbox>,
-    /// Empty outboxes. Carrying out an action can cause further ones, and each level needs its own outbox.
+struct State {
+    core: Core,
+    surroundings: Surroundings,
+    /// The effects are large, so they change hands in a box, which is used again.
+    effects: Box<Effects>,
+    /// Empty boxes. Carrying out an effect can cause further ones, and each level needs its own box.
     #[expect(clippy::vec_box, reason = "only the boxes move")]
-    spare: Vec<Box<Outbox>>,
+    spare: Vec<Box<Effects>>,
+}
+
+/// The result of [`OwnShard::step`].
+pub(super) struct Stepped<T> {
+    pub(super) done: T,
+    /// `None` when there is nothing to carry out. Return the box with [`OwnShard::recycle`].
+    pub(super) effects: Option<Box<Effects>>,
+    pub(super) has_stored: bool,
 }
 
 impl OwnShard {
-    pub(super) fn new(shard: Shard, out: Outbox) -> Self {
+    /// `out` has the actions that the shard has requested so far. The first step returns them.
+    pub(super) fn new(shard: Shard, out: Outbox, surroundings: Surroundings) -> Self {
+        let mut effects = Box::<Effects>::default();
+        effects.shard = out;
         Self {
-            shard: AtomicRefCell::new(shard),
-            outbox: AtomicRefCell::new(Outboxes { current: Box::new(out), spare: Vec::new() }),
+            state: AtomicRefCell::new(State { core: Core::new(shard), surroundings, effects, spare: Vec::new() }),
             is_flush_due: Flag::default(),
             is_flush_held: Flag::default(),
             flusher: OnceLock::new(),
@@ -45,31 +62,43 @@ impl OwnShard {
     }
 
     pub(super) fn read(&self) -> AtomicRef<'_, Shard> {
-        self.shard.borrow()
+        AtomicRef::map(self.core(), |core| &core.shard)
     }
 
     /// Borrows the shard for a change that needs no [`Outbox`].
     pub(super) fn write(&self) -> AtomicRefMut<'_, Shard> {
-        self.shard.borrow_mut()
+        AtomicRefMut::map(self.core_mut(), |core| &mut core.shard)
     }
 
-    /// Runs `change` on the shard. Actions that the shard requests stay in the outbox until [`OwnShard::take_actions`].
-    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
-        change(&mut self.shard.borrow_mut(), &mut self.outbox.borrow_mut().current)
+    pub(super) fn core(&self) -> AtomicRef<'_, Core> {
+        AtomicRef::map(self.state.borrow(), |state| &state.core)
     }
 
-    /// Passes the shard's outbox to `carry_out`, which must execute and remove all actions in it. Skips an empty outbox.
-    pub(super) fn take_actions(&self, carry_out: impl FnOnce(&mut Outbox)) {
-        let mut outboxes = self.outbox.borrow_mut();
-        if outboxes.current.is_empty() {
-            return;
-        }
-        let empty = outboxes.spare.pop().unwrap_or_default();
-        let mut outbox = std::mem::replace(&mut outboxes.current, empty);
-        drop(outboxes);
-        carry_out(&mut outbox);
-        debug_assert!(outbox.is_empty(), "{outbox:?} was not carried out");
-        self.outbox.borrow_mut().spare.push(outbox);
+    /// Borrows the core for a change without effects.
+    pub(super) fn core_mut(&self) -> AtomicRefMut<'_, Core> {
+        AtomicRefMut::map(self.state.borrow_mut(), |state| &mut state.core)
+    }
+
+    /// Runs a poll of the core, which can only send posts.
+    #[inline]
+    pub(super) fn poll<T>(&self, poll: impl FnOnce(&mut Core, &mut Surroundings) -> T) -> T {
+        let State { core, surroundings, .. } = &mut *self.state.borrow_mut();
+        poll(core, surroundings)
+    }
+
+    /// Runs a step of the core, and takes its effects.
+    #[inline]
+    pub(super) fn step<T>(&self, step: impl FnOnce(&mut Core, &mut Surroundings, &mut Effects) -> T) -> Stepped<T> {
+        let state = &mut *self.state.borrow_mut();
+        let done = step(&mut state.core, &mut state.surroundings, &mut state.effects);
+        let has_stored = std::mem::take(&mut state.effects.has_stored);
+        Stepped { done, effects: state.take_effects(), has_stored }
+    }
+
+    /// Takes back effects that were carried out.
+    pub(super) fn recycle(&self, effects: Box<Effects>) {
+        debug_assert!(effects.is_empty(), "an effect was not carried out; the shard's are {:?}", effects.shard);
+        self.state.borrow_mut().spare.push(effects);
     }
 
     /// Schedules a flush, if the shard needs one. It runs after the tasks that are ready now. Returns whether one is due.
@@ -113,5 +142,15 @@ impl OwnShard {
         let is_due = self.is_flush_due.get();
         self.is_flush_due.set(false);
         is_due
+    }
+}
+
+impl State {
+    fn take_effects(&mut self) -> Option<Box<Effects>> {
+        if self.effects.is_empty() {
+            return None;
+        }
+        let empty = self.spare.pop().unwrap_or_default();
+        Some(std::mem::replace(&mut self.effects, empty))
     }
 }

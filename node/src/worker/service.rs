@@ -22,6 +22,7 @@ use broky_ring::reach::Reach;
 use slab::Slab;
 
 use super::Worker;
+use super::requests::Caller;
 use crate::helpers::words::shutting_down;
 use crate::threads::Flag;
 
@@ -100,7 +101,7 @@ impl Worker {
             service.cuts.fetch_add(1, Ordering::Relaxed);
             service.wake_all();
             self.readers.wake_all();
-            self.pushes.wake_all();
+            self.shard.core_mut().requests.callers_mut().for_each(Caller::wake);
         }
     }
 

@@ -19,24 +19,20 @@ type Next = Option<Result<Bytes, Refusal>>;
 
 impl Worker {
     /// Opens a subscription. `agent` is the client's `user-agent` header. It becomes the subscriber's name if `open`
-    /// has no name. `connection` is `None` for the subscription of a consumer group. A client's subscription begins when this
-    /// node has reached `ends`.
+    /// has no name. The subscription begins when this node has reached `ends`.
     pub(crate) fn open_subscription(
         self: &Arc<Self>,
-        connection: Option<ConnectionId>,
+        connection: ConnectionId,
         mut open: Open,
         ends: Ends,
         agent: &str,
     ) -> Result<ReaderId, Refusal> {
-        if connection.is_some() && self.clients.service.is_stopping() {
+        if self.clients.service.is_stopping() {
             return Err(shutting_down());
         }
         let name = std::mem::take(&mut open.name);
-        let id = self.act(|shard, out| match connection {
-            Some(_) => shard.open_subscription_after(open, ends, out),
-            None => shard.open_group_source(open, out),
-        })?;
-        self.readers.open(id, connection, if name.is_empty() { agent } else { &name });
+        let id = self.act(|shard, out| shard.open_subscription_after(open, ends, out))?;
+        self.readers.open(id, Some(connection), if name.is_empty() { agent } else { &name });
         Ok(id)
     }
 
@@ -56,14 +52,8 @@ impl Worker {
     }
 
     /// The next frame for a subscription. When no frame is ready, the reader's task wakes as soon as there is one.
-    pub(crate) fn poll_subscription(self: &Arc<Self>, id: ReaderId, cx: &Context<'_>) -> Poll<Next> {
-        let (poll, has_posts) = self
-            .shard
-            .change(|shard, out| (shard.poll_subscription(&|| self.cluster_time.now_ns(), id, out), out.has_posts()));
-        if has_posts {
-            self.dispatch();
-            self.follow_up();
-        }
+    pub(crate) fn poll_subscription(&self, id: ReaderId, cx: &Context<'_>) -> Poll<Next> {
+        let poll = self.shard.poll(|core, node| core.poll_subscription(node, id));
         self.resume_histories();
         match poll {
             delivery::Poll::Frame(frame) => {
@@ -78,7 +68,7 @@ impl Worker {
         Poll::Pending
     }
 
-    /// Frees the memory of a stalled subscription.
+    /// Frees the memory of a stalled subscription of a client, or of another node.
     pub(super) fn cut(self: &Arc<Self>, id: ReaderId) {
         match self.readers.connection_of(id) {
             Some(connection) => self.clients.cut(connection),

@@ -59,7 +59,7 @@ pub fn census(nodes: u64) -> Result<Census, Failure> {
         streams.iter().filter_map(|(id, _)| world.streams.get(*id)).filter(|stream| is_counted(&stream.kind)).count()
     };
     let replication = (0..world.nodes.len()).map(|node| links_at(node, |kind| matches!(kind, Kind::Replicate { .. })));
-    let shards = (0..world.nodes.len()).map(|node| &world.worker(WorkerId { node, shard: 0 }).shard);
+    let shards = (0..world.nodes.len()).map(|node| &world.worker(WorkerId { node, shard: 0 }).core.shard);
     let relayed_bytes: u64 = shards.map(|shard| shard.delivery_stats().relayed_bytes).sum();
     let map = world.metadata.map().clone();
     let sets = map.vbuckets().map(|(_, vbucket)| vbucket.replicas.iter().collect::<BTreeSet<_>>());
@@ -113,7 +113,7 @@ impl World {
     }
 
     fn delivered_bytes(&self) -> u64 {
-        self.worker(WorkerId { node: 0, shard: 0 }).shard.delivery_stats().delivered_bytes
+        self.worker(WorkerId { node: 0, shard: 0 }).core.shard.delivery_stats().delivered_bytes
     }
 
     /// The size of the map's changes since a version.

@@ -90,7 +90,7 @@ impl World {
         if self.options.squeeze_per_mille == 0 {
             return;
         }
-        let budget = self.worker(at).shard.config().memory.clone();
+        let budget = self.worker(at).core.shard.config().memory.clone();
         if at.shard == 0 && self.rngs.squeezes.chance(self.options.squeeze_per_mille) {
             let quarters = self.rngs.squeezes.pick(&[0, 2, 3, 4]).unwrap();
             budget.set_ceiling(budget.limit_bytes() / 4 * quarters);
@@ -104,18 +104,19 @@ impl World {
             return Ok(());
         }
         let key = (at.node, self.nodes[at.node].life, at.shard);
-        let mut now = Seen::of(&self.worker(at).shard, self.cluster_clock(at));
+        let mut now = Seen::of(&self.worker(at).core.shard, self.cluster_clock(at));
         now.relayed_ns = now.relayed_ns.or_else(|| self.histories.0.get(&key)?.relayed_ns);
-        let has_pins = (0..self.shards()).any(|shard| self.worker(WorkerId { shard, ..at }).shard.held_by_pins() > 0);
+        let has_pins =
+            (0..self.shards()).any(|shard| self.worker(WorkerId { shard, ..at }).core.shard.held_by_pins() > 0);
         now.has_had_pins = has_pins || self.histories.0.get(&key).is_some_and(|before| before.has_had_pins);
         let Some(before) = self.histories.0.insert(key, now) else { return Ok(()) };
         let now = &self.histories.0[&key];
         if now.evicted_messages == before.evicted_messages || now.has_had_pins {
             return Ok(());
         }
-        let shard = &self.worker(at).shard;
+        let shard = &self.worker(at).core.shard;
         let memory_bytes = shard.config().memory.limit_bytes();
-        let shards = || (0..shard.config().shards).map(|shard| &self.worker(WorkerId { shard, ..at }).shard);
+        let shards = || (0..shard.config().shards).map(|shard| &self.worker(WorkerId { shard, ..at }).core.shard);
         let sizes = || shards().flat_map(|it| it.delivery().feed().holdings()).map(|(id, it)| (id, it.bytes()));
         // A crowded node also evicts smaller histories.
         let crowded_bytes = if self.options.squeeze_per_mille == 0 { memory_bytes / 2 } else { memory_bytes / 5 };

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use broky_delivery::Poll;
+use broky_proto::frame;
 use broky_proto::relay::{decode_to_owner, decode_to_relay};
 use broky_proto::replicate::{decode_to_follower, decode_to_leader};
-use broky_proto::{forward, frame};
-use broky_shard::{Frame, InboundId, PartOutcome};
+use broky_shard::{Frame, InboundId};
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
 
@@ -56,10 +56,11 @@ impl World {
                 let frame = decode_to_leader(message).unwrap();
                 self.act(at, |shard, out, now| shard.handle_to_leader(now, session, frame, out)).is_ok()
             }
-            (Kind::Forward { .. }, Side::Listener) => self.take_forwarded(at, id, message),
+            (Kind::Forward { .. }, Side::Listener) => {
+                self.drive(at, |core, node, out| core.handle_forwarded(node, message, id, out)).is_ok()
+            }
             (Kind::Forward { .. }, Side::Dialler) => {
-                let (part, outcome) = PartOutcome::of_forwarded(forward::decode_outcome(message).unwrap());
-                self.route(at, |router, now, out| router.handle_outcome(now, part, outcome, out));
+                self.drive(at, |core, node, out| core.handle_forward_outcome(node, message, out)).unwrap();
                 true
             }
             (Kind::Relay { relay: Some(relay), .. }, Side::Listener) => {
@@ -115,7 +116,7 @@ impl World {
                 credit.unread.pop_front().unwrap_or_default() + if self.nemesis.is_calm { 1 << 20 } else { 0 };
             let read = *read;
             credit.left += messages;
-            self.worker_mut(at).shard.add_credit(read, messages);
+            self.worker_mut(at).core.shard.add_credit(read, messages);
         }
         self.pump(id);
     }
@@ -148,7 +149,7 @@ impl World {
                 return;
             }
             let frame = match stream.kind {
-                Kind::Relay { relay: Some(relay), .. } => match self.worker_mut(at).shard.poll_relay(relay) {
+                Kind::Relay { relay: Some(relay), .. } => match self.worker_mut(at).core.shard.poll_relay(relay) {
                     Some(frame) => joined(&frame),
                     None => return,
                 },

@@ -9,14 +9,15 @@ use std::time::Duration;
 
 use broky_proto::id::{Offset, Token, VBucketId};
 use broky_proto::time::Timestamp;
-use broky_proto::v1::{ErrorCode, Message, PushRequest};
+use broky_proto::v1::{ErrorCode, Message, PushRequest, PushResponse};
 use broky_proto::wire::{Fields, scan_push, stored_messages};
-use broky_shard::{Budget, Collector, Handling, PartOutcome, Shard, Waits};
+use broky_shard::{Budget, Shard};
 use bytes::Bytes;
 use prost::Message as _;
 
 use super::checks::Broken;
 use super::options::Options;
+use super::requests::Caller;
 use super::rng::Rng;
 use super::shop::Target;
 use super::tally::{Cases, Tally};
@@ -64,7 +65,6 @@ struct Write {
     to: Target,
     number: usize,
     until: Timestamp,
-    collector: Collector,
 }
 
 impl Hoard {
@@ -114,7 +114,7 @@ impl World {
     pub(super) fn compare_sizes(&self, node: usize) {
         let bytes = self.options.shard_bytes(SMALL) * usize::from(self.shards());
         if self.options.hoard_every_ms > 0 {
-            self.worker(WorkerId { node, shard: 0 }).shard.set_smallest_memory(bytes);
+            self.worker(WorkerId { node, shard: 0 }).core.shard.set_smallest_memory(bytes);
         }
     }
 
@@ -147,9 +147,8 @@ impl World {
         let request = Bytes::from(PushRequest { messages, ..PushRequest::default() }.encode_to_vec());
         let push = scan_push(&request, usize::MAX).unwrap();
         let number = usize::try_from(self.worker_mut(to.0).next()).unwrap();
-        self.hoard.open =
-            Some(Write { to, number, until: self.now().plus(PATIENCE), collector: Collector::new(&push) });
-        self.hand_out(to.0, request, push, (Waits::Request(number), Handling::Route));
+        self.hoard.open = Some(Write { to, number, until: self.now().plus(PATIENCE) });
+        self.push_at(to.0, request, push, Caller::Workload(number));
     }
 
     /// Whether the hoard waits for the request with this number.
@@ -157,13 +156,11 @@ impl World {
         self.hoard.open.as_ref().is_some_and(|it| it.to == (at, self.nodes[at.node].life) && it.number == number)
     }
 
-    pub(super) fn take_hoard_outcome(&mut self, outcome: PartOutcome) {
-        let Some(write) = self.hoard.open.as_mut() else { unreachable!("the hoard has not pushed") };
-        if write.collector.take(outcome) {
-            let outcome = self.hoard.open.take().unwrap().collector.into_response().outcomes.remove(0);
-            let is_for_small = outcome.code() == ErrorCode::RetainedFull && outcome.reason.contains("at node n0");
-            self.checks.coverage.hoard.count_if(Case::RejectedForFollower, is_for_small);
-        }
+    pub(super) fn take_hoard_response(&mut self, response: &PushResponse) {
+        self.hoard.open = None;
+        let outcome = &response.outcomes[0];
+        let is_for_small = outcome.code() == ErrorCode::RetainedFull && outcome.reason.contains("at node n0");
+        self.checks.coverage.hoard.count_if(Case::RejectedForFollower, is_for_small);
     }
 
     /// Checks the memory of a node after an event. Stalled readers can hold more, until the node has disconnected them.
@@ -199,7 +196,7 @@ impl World {
     }
 
     fn shards_at(&self, node: usize) -> impl Iterator<Item = &Shard> {
-        self.nodes[node].process.iter().flat_map(|process| &process.workers).map(|worker| &worker.shard)
+        self.nodes[node].process.iter().flat_map(|process| &process.workers).map(|worker| &worker.core.shard)
     }
 }
 

@@ -68,20 +68,20 @@ impl World {
         true
     }
 
-    /// Passes a newer cluster map to a worker's shard and router.
+    /// Passes a newer cluster map to a worker's core and owners.
     fn take_map(&mut self, at: WorkerId, map: Arc<ClusterMap>) {
         self.say(|| format!("{at} takes map {}", map.version()));
         self.forget_dropped_copies(at, &map);
         self.worker_mut(at).map = map.clone();
-        self.act(at, |shard, out, _| shard.handle_map(&map, out));
-        self.route(at, |router, now, out| router.handle_map(now, &map, out));
+        self.drive(at, |core, node, out| core.handle_map(node, &map, out));
         self.follow_map_with_groups(at);
         self.follow_map_with_broker(at);
         let forwards = self.worker(at).forwarding.outgoing.clone();
         for (member, stream) in forwards.into_iter().filter(|(member, _)| !map.is_alive(*member)) {
             self.worker_mut(at).forwarding.outgoing.remove(&member);
+            let was_welcome = self.streams.get(stream).is_none_or(|stream| stream.is_welcome);
             self.close(stream, Side::Dialler, false);
-            self.route(at, |router, now, out| router.handle_link_down(now, member, &[], out));
+            self.drive(at, |core, node, out| core.handle_forward_end(node, member, was_welcome, out));
         }
         self.link_up(at);
     }

@@ -77,7 +77,7 @@ impl World {
         let (&Kind::Replicate { inbound, .. }, Some(at)) = (&stream.kind, stream.end(side).worker) else { return };
         let now = self.clock(at);
         if let Some(leader) = stream.end(Side::Dialler).worker.and_then(|from| self.nodes[from.node].member()) {
-            self.workers_of(at.node).for_each(|worker| self.worker_mut(worker).shard.note_heard(now, leader));
+            self.workers_of(at.node).for_each(|worker| self.worker_mut(worker).core.shard.note_heard(now, leader));
         }
         let Some((part, frame)) = bytes else { return };
         let end = self.streams.get_mut(id).unwrap().end_mut(side);
@@ -143,7 +143,7 @@ impl World {
         let Some(stream) = self.streams.get(id) else { return true };
         let end = stream.end(side);
         let is_alive = |at: &WorkerId| self.nodes[at.node].life == end.life && self.nodes[at.node].process.is_some();
-        let shard = end.worker.filter(is_alive).map(|at| &self.worker(at).shard);
+        let shard = end.worker.filter(is_alive).map(|at| &self.worker(at).core.shard);
         match (&stream.kind, side, shard) {
             (Kind::History { name, .. }, Side::Dialler, Some(shard)) => {
                 shard.history_backlog(*name).is_none_or(|backlog| backlog < BACKLOG_MAX)
@@ -188,7 +188,7 @@ impl World {
             Kind::Forward { .. } | Kind::Consume { .. } => {}
             Kind::Mqtt(channel) => self.accept_channel(at, id, channel),
             Kind::Push { .. } => {
-                self.worker_mut(at).requests.order.insert(id, Default::default());
+                self.worker_mut(at).unanswered.insert(id, Default::default());
             }
             Kind::Relay { .. } => {
                 let opened = self.act(at, |shard, _, _| shard.open_relay());
@@ -316,11 +316,10 @@ impl World {
                 worker.forwarding.unsent.remove(&id);
                 if worker.forwarding.outgoing.get(&member) == Some(&id) {
                     worker.forwarding.outgoing.remove(&member);
-                    let unsent = if was_welcome { Vec::new() } else { worker.router.unanswered_at(member) };
                     if !was_welcome {
                         self.report(at.node, member, is_refused);
                     }
-                    self.route(at, |router, now, out| router.handle_link_down(now, member, &unsent, out));
+                    self.drive(at, |core, node, out| core.handle_forward_end(node, member, was_welcome, out));
                 }
             }
             (Kind::History { name, .. }, Some(at)) => self.end_history(at, name, false),
@@ -350,8 +349,7 @@ impl World {
                 worker.connections.inbound.remove(&inbound);
                 self.act(at, |shard, _, _| shard.handle_inbound_closed(inbound));
             }
-            Kind::Forward { .. } => worker.forwarding.waiting.retain(|_, waiting| waiting.stream != id),
-            Kind::Push { .. } => drop(worker.requests.order.remove(&id)),
+            Kind::Push { .. } => drop(worker.unanswered.remove(&id)),
             Kind::Relay { relay: Some(relay), .. } => {
                 worker.connections.relays.remove(&relay);
                 self.act(at, |shard, _, _| shard.close_relay(relay));
@@ -363,7 +361,7 @@ impl World {
             }
             Kind::Consume { member } => self.pass_to_coordinator(at, member, id, None),
             Kind::Mqtt(channel) => self.take_from_channel(Some(at), (id, Side::Listener), channel, None),
-            Kind::Relay { .. } | Kind::History { .. } | Kind::Subscribe { .. } => {}
+            Kind::Forward { .. } | Kind::Relay { .. } | Kind::History { .. } | Kind::Subscribe { .. } => {}
         }
     }
 
@@ -469,8 +467,8 @@ impl World {
     /// Makes the links of a worker match the needs of its shard: opens missing links, and closes unneeded ones.
     pub(super) fn link_up(&mut self, at: WorkerId) {
         let worker = self.worker_mut(at);
-        let replicate = worker.shard.wanted_sessions().iter().map(|member| (Purpose::Replicate, *member));
-        let relay = worker.shard.wanted_upstreams().into_iter().map(|member| (Purpose::Relay, member));
+        let replicate = worker.core.shard.wanted_sessions().iter().map(|member| (Purpose::Replicate, *member));
+        let relay = worker.core.shard.wanted_upstreams().into_iter().map(|member| (Purpose::Relay, member));
         let wanted: Vec<_> = replicate.chain(relay).collect();
         let unwanted: Vec<_> = worker.links.keys().filter(|link| !wanted.contains(link)).copied().collect();
         for link in unwanted {

@@ -106,8 +106,8 @@ impl Process {
 
     /// The shard that owns a vbucket.
     pub(super) fn shard_of(&self, vbucket: VBucketId) -> &Shard {
-        let shards = self.workers[0].shard.config().shards;
-        &self.workers[usize::from(ShardId::of(vbucket, shards).0)].shard
+        let shards = self.workers[0].core.shard.config().shards;
+        &self.workers[usize::from(ShardId::of(vbucket, shards).0)].core.shard
     }
 
     /// The log of a vbucket. `None` when the process holds no copy.

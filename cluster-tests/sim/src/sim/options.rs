@@ -54,6 +54,8 @@ pub struct Options {
     pub flood_per_mille: u64,
     /// At this share of a node's heartbeats, the rest of its process needs another part of the memory.
     pub squeeze_per_mille: u64,
+    /// The probability that a node has no room for a request, and refuses it, in thousandths.
+    pub overload_per_mille: u64,
     /// The minimum delay of a frame on a link, in microseconds.
     pub delay_min_us: u64,
     /// The mean delay of a frame on a link, in microseconds.
@@ -285,6 +287,7 @@ impl Options {
             zones: of_links.pick(&[0, 0, 0, 1, 2, 3]).unwrap(),
             flood_per_mille: 0,
             squeeze_per_mille: 0,
+            overload_per_mille: 0,
             ttl_ms: if of_ttl.chance(300) { of_ttl.pick(&[30, 300, 1_000, 3_000, 10_000]).unwrap() } else { 0 },
             set_every_ms: if of_copies.chance(150) { of_copies.between(1_000, 8_000) } else { 0 },
             shards: of_workers.between(1, 7),
@@ -375,7 +378,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 73] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 74] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -397,6 +400,7 @@ impl Options {
             ("ttl_ms", &mut self.ttl_ms),
             ("flood_per_mille", &mut self.flood_per_mille),
             ("squeeze_per_mille", &mut self.squeeze_per_mille),
+            ("overload_per_mille", &mut self.overload_per_mille),
             ("delay_min_us", &mut self.delay_min_us),
             ("delay_mean_us", &mut self.delay_mean_us),
             ("stalls_per_mille", &mut self.stalls_per_mille),
@@ -492,7 +496,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 74);
+        assert_eq!(options.to_string().split(' ').count(), 75);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

@@ -30,7 +30,10 @@ impl World {
             // For a quarter of the time, the link behaves as with an older follower, or with workers on several threads.
             Side::Listener => {
                 let is_possible = !(id.0 + self.now().0 / 700_000_000).is_multiple_of(4);
-                (self.worker(leader).shard.unacknowledged_bytes(session), is_possible && self.options.shared_links > 0)
+                (
+                    self.worker(leader).core.shard.unacknowledged_bytes(session),
+                    is_possible && self.options.shared_links > 0,
+                )
             }
             Side::Dialler => (0, stream.end(Side::Listener).paths.merge.path() == Path::Shared),
         };

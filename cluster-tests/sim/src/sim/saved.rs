@@ -73,7 +73,7 @@ impl World {
         let mut logs = BTreeMap::new();
         for worker in workers {
             self.act(worker, |shard, out, _| shard.flush(out));
-            let shard = &self.worker(worker).shard;
+            let shard = &self.worker(worker).core.shard;
             logs.extend(shard.config().vbuckets.iter().filter_map(|id| Some((id, shard.log(id)?.clone()))));
             parts.push(Parts::of(shard));
         }
@@ -132,7 +132,7 @@ impl World {
         let mut effects = Vec::new();
         for (worker, records) in node.process.as_mut().unwrap().workers.iter_mut().zip(&saved.shards) {
             let mut out = Outbox::default();
-            let mut loader = worker.shard.load(self.metadata.map(), trust, &saved.survey);
+            let mut loader = worker.core.shard.load(self.metadata.map(), trust, &saved.survey);
             records.iter().for_each(|(head, body)| loader.add(head, body, &mut out).unwrap());
             let loaded = loader.finish(&mut out).unwrap();
             self.checks.coverage.loaded += (loaded.complete + loaded.stale) as u64;
@@ -140,7 +140,7 @@ impl World {
         }
         for (worker, (out, copies)) in self.workers_of(at).zip(effects) {
             self.describe_start(trust, copies);
-            self.carry_out(worker, out);
+            self.act(worker, |_, outbox, _| *outbox = out);
         }
         self.learn(at, &Arc::new(self.metadata.map().diff(MapVersion(0))));
         for worker in self.workers_of(at) {

@@ -18,9 +18,10 @@ use broky_proto::time::Timestamp;
 use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::{
     ConsumeRequest, ConsumeResponse, ErrorCode, JobsAction, JobsRequest, Message, NewJob, OutcomeKind, PushRequest,
+    PushResponse,
 };
 use broky_proto::wire::{Fields, scan_push, stored_messages};
-use broky_shard::{Collector, Handling, PartOutcome, Shard, Waits};
+use broky_shard::Shard;
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -28,6 +29,7 @@ use super::checks::Broken;
 use super::frames::deframed;
 use super::groups::all_rights;
 use super::options::Options;
+use super::requests::Caller;
 use super::rng::Rng;
 use super::shop::Target;
 use super::tally::{Cases, Tally};
@@ -83,7 +85,7 @@ struct Write {
 }
 
 enum Kind {
-    Value(usize, Collector),
+    Value(usize),
     Job(CallId),
 }
 
@@ -115,7 +117,7 @@ impl World {
         };
         let greedy_bytes = if self.teams.rng.chance(200) { SHARE_BYTES / 2 } else { SHARE_BYTES };
         let shares = vec![share(1, GREEDY, greedy_bytes), share(2, MODEST, SHARE_BYTES)];
-        process.workers.iter_mut().for_each(|worker| worker.shard.set_quotas(shares.clone()));
+        process.workers.iter_mut().for_each(|worker| worker.core.shard.set_quotas(shares.clone()));
     }
 
     pub(super) fn step_teams(&mut self) {
@@ -151,17 +153,13 @@ impl World {
     /// Whether a team waits for the request with this number.
     pub(super) fn is_team_write(&self, at: WorkerId, number: usize) -> bool {
         let write = self.teams.open.as_ref().filter(|write| write.to == (at, self.nodes[at.node].life));
-        write.is_some_and(|write| matches!(write.kind, Kind::Value(own, _) if own == number))
+        write.is_some_and(|write| matches!(write.kind, Kind::Value(own) if own == number))
     }
 
-    pub(super) fn take_team_outcome(&mut self, outcome: PartOutcome) {
-        let Some(Write { team, to, kind: Kind::Value(_, mut collector), .. }) = self.teams.open.take() else {
-            unreachable!("no team has pushed")
-        };
-        assert!(collector.take(outcome), "a request with one message has one outcome");
-        let outcome = collector.into_response().outcomes.remove(0);
+    pub(super) fn take_team_response(&mut self, response: &PushResponse) {
+        let outcome = &response.outcomes[0];
         let is_known = matches!(outcome.kind(), OutcomeKind::Committed | OutcomeKind::Rejected);
-        self.judge_team_write(team, to, is_known.then(|| outcome.code()));
+        self.end_team_write(is_known.then(|| outcome.code()));
     }
 
     fn take_team_responses(&mut self) {
@@ -219,8 +217,8 @@ impl World {
         let request = Bytes::from(PushRequest { messages: vec![message], ..PushRequest::default() }.encode_to_vec());
         let push = scan_push(&request, usize::MAX).unwrap();
         let number = usize::try_from(self.worker_mut(to.0).next()).unwrap();
-        self.teams.open = Some(Write { team, to, until, kind: Kind::Value(number, Collector::new(&push)) });
-        self.hand_out(to.0, request, push, (Waits::Request(number), Handling::Route));
+        self.teams.open = Some(Write { team, to, until, kind: Kind::Value(number) });
+        self.push_at(to.0, request, push, Caller::Workload(number));
     }
 
     /// The limit is judged for each vbucket, because two leaders without a common copy can each fill a share.
@@ -231,7 +229,7 @@ impl World {
         if held.iter().any(|bytes| *bytes > allowed) {
             return Err(("shares", format!("node {node} holds {held:?} bytes of {GREEDY}, and may hold {allowed}")));
         }
-        let counted = process.workers[0].shard.delivery().retained().shares()[0].used_bytes();
+        let counted = process.workers[0].core.shard.delivery().retained().shares()[0].used_bytes();
         if counted < held.iter().sum() {
             return Err(("shares", format!("node {node} holds {held:?} bytes of {GREEDY}, and counts {counted}")));
         }

@@ -1,7 +1,7 @@
-//! A simulated worker thread, with the real shard and router in it.
+//! A simulated worker thread, with the real core in it.
 //!
 //! The simulator replaces a real worker's thread and its sockets. The protocol logic is still the real one, because a
-//! worker thread only carries out the decisions of the shard and the router.
+//! worker thread only carries out the decisions of its core.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -10,20 +10,22 @@ use std::time::Duration;
 
 use broky_delivery::RelayId;
 use broky_group::Settings;
-use broky_proto::frame;
 use broky_proto::id::Member;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::PushResponse;
 use broky_ring::map::ClusterMap;
-use broky_shard::{
-    Collector, HistoryId, InboundId, PartOutcome, ReaderId, Router, SessionId, Shard, ShardConfig, UpstreamId,
-};
+use broky_shard::{HistoryId, InboundId, ReaderId, SessionId, Shard, ShardConfig, UpstreamId};
 use bytes::Bytes;
 
 use super::groups::Driver;
 use super::inbox::Inbox;
+use super::requests::Caller;
 use super::streams::StreamId;
 use super::world::World;
+
+/// Another node gets the outcomes of its forwarded requests on their connection.
+pub(super) type Core = broky_host::worker::Core<Caller, StreamId>;
+pub(super) type Effects = broky_host::worker::Effects<Caller, StreamId>;
 
 /// Identifies a worker by the index of its node and the number of its shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -72,23 +74,10 @@ pub(super) struct Link {
     pub(super) backoff: Duration,
 }
 
-/// A client's push request.
-struct Request {
-    stream: StreamId,
-    collector: Option<Collector>,
-    response: Option<PushResponse>,
-}
-
-/// A part of a push request that another node forwarded. The other node waits for the outcome.
-pub(super) struct Waiting {
-    pub(super) part: u64,
-    pub(super) stream: StreamId,
-    pub(super) collector: Collector,
-}
-
 pub(super) struct Worker {
-    pub(super) shard: Shard,
-    pub(super) router: Router,
+    pub(super) core: Core,
+    /// The size with which the core's requests count towards the node's limit.
+    pub(super) waiting_bytes: usize,
     /// The newest cluster map that the worker has taken from its inbox.
     pub(super) map: Arc<ClusterMap>,
     pub(super) inbox: Inbox,
@@ -98,8 +87,8 @@ pub(super) struct Worker {
     pub(super) links: BTreeMap<(Purpose, Member), Link>,
     pub(super) connections: Connections,
     pub(super) forwarding: Forwarding,
-    pub(super) requests: Requests,
-    pub(super) records: super::records::RecordsDriver,
+    /// For each client connection: the numbers of its unanswered push requests, oldest first, with the responses that wait.
+    pub(super) unanswered: BTreeMap<StreamId, VecDeque<(u64, Option<PushResponse>)>>,
     pub(super) groups: Driver,
     pub(super) mqtt: Option<super::mqtt::Driver>,
     /// The counter for the ids of links and requests.
@@ -128,30 +117,20 @@ pub(super) struct Connections {
     pub(super) subscriptions: BTreeMap<ReaderId, StreamId>,
 }
 
-/// The parts of push requests that a worker forwards to other nodes, or receives from them.
+/// The parts of push requests that a worker forwards to other nodes.
 #[derive(Default)]
 pub(super) struct Forwarding {
     /// For each other node: the connection on which this worker forwards parts.
     pub(super) outgoing: BTreeMap<Member, StreamId>,
     /// Parts of push requests for other nodes. They wait here until the other node accepts the connection.
     pub(super) unsent: BTreeMap<StreamId, Vec<Bytes>>,
-    /// Parts from other nodes that have no complete outcome yet.
-    pub(super) waiting: BTreeMap<usize, Waiting>,
-}
-
-/// The push requests of clients that a worker has not answered yet.
-#[derive(Default)]
-pub(super) struct Requests {
-    by_number: BTreeMap<usize, Request>,
-    /// For each client connection: its unanswered push requests, oldest first, as keys of `by_number`.
-    pub(super) order: BTreeMap<StreamId, VecDeque<usize>>,
 }
 
 impl Worker {
     pub(super) fn new(config: ShardConfig, settings: Settings) -> Self {
         Self {
-            router: Router::new(config.me, config.vbuckets),
-            shard: Shard::new(config),
+            core: Core::new(Shard::new(config)),
+            waiting_bytes: 0,
             map: Arc::default(),
             inbox: Inbox::default(),
             is_stalled: false,
@@ -159,8 +138,7 @@ impl Worker {
             links: BTreeMap::new(),
             connections: Connections::default(),
             forwarding: Forwarding::default(),
-            requests: Requests::default(),
-            records: super::records::RecordsDriver::default(),
+            unanswered: BTreeMap::new(),
             groups: Driver::new(settings),
             mqtt: None,
             // It skips 0, because a real node reserves 0 for streams without an id.
@@ -216,38 +194,5 @@ impl World {
     /// The time that the clock of a worker's node shows.
     pub(super) fn clock(&self, at: WorkerId) -> Timestamp {
         self.nodes[at.node].clock.shows(self.now())
-    }
-}
-
-impl Requests {
-    /// Adds a request that has arrived on the connection `stream`.
-    pub(super) fn add(&mut self, number: usize, stream: StreamId, collector: Collector) {
-        self.by_number.insert(number, Request { stream, collector: Some(collector), response: None });
-        self.order.entry(stream).or_default().push_back(number);
-    }
-
-    /// Adds an outcome to the response for request `number`. When that response is complete, returns the request's
-    /// connection and the encoded responses that are next in order. Returns `None` if the connection has closed.
-    pub(super) fn handle_outcome(&mut self, number: usize, outcome: PartOutcome) -> Option<(StreamId, Vec<Bytes>)> {
-        let request = self.by_number.get_mut(&number)?;
-        if !request.collector.as_mut().is_some_and(|collector| collector.take(outcome)) {
-            return None;
-        }
-        request.response = request.collector.take().map(Collector::into_response);
-        let stream = request.stream;
-        let Some(queue) = self.order.get_mut(&stream) else {
-            self.by_number.remove(&number);
-            return None;
-        };
-        let mut responses = Vec::new();
-        while let Some(first) = queue.front() {
-            let Some(response) = self.by_number.get_mut(first).and_then(|request| request.response.take()) else {
-                break;
-            };
-            self.by_number.remove(first);
-            queue.pop_front();
-            responses.push(frame::encode(&response));
-        }
-        Some((stream, responses))
     }
 }

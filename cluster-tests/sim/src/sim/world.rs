@@ -159,6 +159,8 @@ pub(super) struct Rngs {
     pub(super) squeezes: Rng,
     /// Random numbers for the room on disks.
     pub(super) disks: Rng,
+    /// Random numbers for the requests that find no room at their node.
+    pub(super) overloads: Rng,
 }
 
 /// The output of a run, as [`How`] requests it: the trace, the history, and the first broken rule.
@@ -389,6 +391,7 @@ impl Rngs {
             workers: Rng::stream(seed, "workers"),
             squeezes: Rng::stream(seed, "squeezes"),
             disks: Rng::stream(seed, "disks"),
+            overloads: Rng::stream(seed, "overloads"),
         }
     }
 }

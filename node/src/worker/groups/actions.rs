@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use broky_group::{Action, CallId, GroupName, Note, Ticket};
+use broky_host::worker::OwnerTicket;
 use broky_proto::error::Refusal;
 use broky_proto::id::VBucketId;
 use broky_proto::v1::PushResponse;
@@ -15,7 +16,7 @@ use crate::backlogs::Errand;
 use crate::facts::shortages::Cause;
 use crate::threads::{OwnedTask, spawn};
 use crate::worker::Worker;
-use crate::worker::records::{Owner, RecordsDriver};
+use crate::worker::records::{self, Owner, Polls};
 
 /// A call at the coordinator. Dropping it ends the call.
 pub(super) struct Call {
@@ -36,12 +37,16 @@ impl Owner for Driver {
     /// The tasks of members and other connections run before a group gets its next delivery.
     const READ_BYTES_MAX: usize = 0;
 
+    fn tag(ticket: Ticket) -> OwnerTicket {
+        OwnerTicket::Group(ticket)
+    }
+
     fn worker(&self) -> &Arc<Worker> {
         &self.0
     }
 
-    fn driver(&self) -> &RecordsDriver<Ticket> {
-        &self.0.groups.records
+    fn polls(&self) -> &Polls<Ticket> {
+        &self.0.groups.polls
     }
 
     fn handle_pushed(&self, ticket: Ticket, outcome: Result<PushResponse, Refusal>) {
@@ -89,7 +94,7 @@ impl Driver {
             }
             // The send fails only when the asking task has timed out.
             Action::Deleted(id, result) => drop(groups.deletions.borrow_mut().remove(&id).map(|it| it.send(result))),
-            Action::Records(action) => groups.records.carry_out(self, action),
+            Action::Records(action) => records::carry_out(self, action),
             Action::AskStarts(id) => drop(spawn(self.clone().ask_starts(id))),
             Action::AskEnds(id, vbuckets) => drop(spawn(self.clone().ask_ends(id, vbuckets))),
             Action::Claim(group, bytes) => self.0.act_quickly(|shard, _| shard.claim(group.as_str(), bytes)),

@@ -23,6 +23,7 @@ use broky_group::{
 };
 use broky_host::group::share_rooms;
 use broky_host::shard_view::MappedShard;
+use broky_host::worker::OwnerTicket;
 use broky_proto::id::Lineage;
 use broky_proto::time::Timestamp;
 use broky_records::{NodeRoom, ShardView as _};
@@ -31,7 +32,7 @@ use tokio::sync::{Notify, oneshot};
 
 use self::actions::Call;
 use self::host::WorkerHost;
-use super::records::RecordsDriver;
+use super::records::Polls;
 use super::{Worker, WorkerConfig, now_unix_ns};
 use crate::helpers::words::shutting_down;
 use crate::memory::process::Reservation;
@@ -42,7 +43,7 @@ pub(super) struct Groups {
     coordinator: AtomicRefCell<Coordinator>,
 
     calls: AtomicRefCell<BTreeMap<CallId, Call>>,
-    records: RecordsDriver<Ticket>,
+    pub(super) polls: Polls<Ticket>,
     deletions: AtomicRefCell<BTreeMap<CallId, oneshot::Sender<Deletion>>>,
     /// The ids and latest sequences of this worker's callers that have no open request: see [`ask`].
     callers: AtomicRefCell<Vec<(u64, u64)>>,
@@ -69,7 +70,7 @@ impl Groups {
             coordinator: AtomicRefCell::new(Coordinator::new(settings)),
 
             calls: AtomicRefCell::default(),
-            records: RecordsDriver::new(),
+            polls: Polls::new(),
             deletions: AtomicRefCell::default(),
             callers: AtomicRefCell::default(),
             spare: Cell::default(),
@@ -87,7 +88,7 @@ impl Driver {
     /// Reads the groups' subscriptions, and fires the coordinator's timeouts. Never returns.
     pub(super) async fn run(self) {
         let groups = &self.0.groups;
-        let _reading = groups.records.start(self.clone());
+        let _reading = groups.polls.start(self.clone());
         loop {
             groups.timeout.set(None);
             self.tell(Coordinator::handle_timeout);
@@ -139,7 +140,8 @@ impl Driver {
         let groups = &self.0.groups;
         let has_groups = groups.coordinator.borrow().has_groups();
         let unread = if has_groups { self.0.unread_messages().await } else { BTreeMap::new() };
-        let unread = |id| groups.records.reader(id).and_then(|reader| unread.get(&reader)).copied().unwrap_or(0);
+        let reader_of = |id| self.0.shard.core().reader_of(OwnerTicket::Group(id));
+        let unread = |id| reader_of(id).and_then(|reader| unread.get(&reader)).copied().unwrap_or(0);
         let coordinator = groups.coordinator.borrow();
         let mut reports = coordinator.report_running(now_unix_ns(), unread);
         if !is_running {

@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 
 use broky_group::group_name;
+use broky_host::worker::OwnerTicket;
 use broky_mqtt::{Action, Ticket};
 use broky_proto::error::Refusal;
 use broky_proto::v1::{ErrorCode, PushResponse};
@@ -12,7 +13,7 @@ use tokio::sync::mpsc;
 
 use super::{Driver, notes};
 use crate::threads::spawn;
-use crate::worker::records::{Owner, RecordsDriver};
+use crate::worker::records::{self, Owner, Polls};
 use crate::worker::{Groups, Worker};
 
 impl Owner for Driver {
@@ -20,12 +21,16 @@ impl Owner for Driver {
     /// The deliveries up to this size share one turn of the broker, and so one batch of records.
     const READ_BYTES_MAX: usize = 1 << 20;
 
+    fn tag(ticket: Ticket) -> OwnerTicket {
+        OwnerTicket::Mqtt(ticket)
+    }
+
     fn worker(&self) -> &Arc<Worker> {
         &self.0
     }
 
-    fn driver(&self) -> &RecordsDriver<Ticket> {
-        &self.0.mqtt.records
+    fn polls(&self) -> &Polls<Ticket> {
+        &self.0.mqtt.polls
     }
 
     fn handle_pushed(&self, ticket: Ticket, outcome: Result<PushResponse, Refusal>) {
@@ -48,7 +53,7 @@ impl Driver {
             Action::Wake(id) => {
                 mqtt.wakers.borrow().get(id.index()).into_iter().flatten().for_each(|it| it.wake_by_ref())
             }
-            Action::Records(action) => mqtt.records.carry_out(self, action),
+            Action::Records(action) => records::carry_out(self, action),
             Action::Call(ticket, group) => {
                 let (sender, requests) = mpsc::unbounded_channel();
                 mqtt.calls.borrow_mut().insert(ticket, sender);

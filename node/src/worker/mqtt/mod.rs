@@ -27,7 +27,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
 pub(crate) use self::traffic::Traffic;
-use super::records::RecordsDriver;
+use super::records::Polls;
 use super::{Worker, WorkerConfig};
 use crate::threads::{OwnedTask, give_way};
 
@@ -37,7 +37,7 @@ pub(super) struct Mqtt {
     has_work: Notify,
     /// By the index of the connection.
     wakers: AtomicRefCell<Vec<Option<Waker>>>,
-    records: RecordsDriver<Ticket>,
+    pub(super) polls: Polls<Ticket>,
     /// The credit of a member bounds its requests.
     calls: AtomicRefCell<BTreeMap<Ticket, mpsc::UnboundedSender<Bytes>>>,
     links: AtomicRefCell<BTreeMap<LinkId, Served>>,
@@ -71,7 +71,7 @@ impl Mqtt {
             broker: broker.into(),
             has_work: Notify::new(),
             wakers: AtomicRefCell::default(),
-            records: RecordsDriver::new(),
+            polls: Polls::new(),
             calls: AtomicRefCell::default(),
             links: AtomicRefCell::default(),
             traffic: config.mqtt_traffic.clone(),
@@ -103,7 +103,7 @@ impl Driver {
     /// Gives the broker its turns. Each follows the tasks that were ready before it. Never returns.
     pub(super) async fn run(self) {
         let mqtt = &self.0.mqtt;
-        let _reading = mqtt.records.start(self.clone());
+        let _reading = mqtt.polls.start(self.clone());
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         let mut armed = None;
         let worker = usize::from(self.0.id().0);

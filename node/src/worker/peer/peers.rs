@@ -20,6 +20,7 @@ use super::outbound::Route;
 use super::shared::{ShareId, SharedLinks};
 use super::{FrameQueue, Method, Outbound};
 use crate::threads::{Cell, Flag, task_time};
+use crate::worker::surroundings::Clock;
 use crate::worker::{WorkerConfig, take_each};
 
 /// A request of a worker to the control thread.
@@ -40,7 +41,7 @@ const VIAS_MAX: usize = 3;
 
 /// The cluster map of a worker, and its links to other nodes.
 pub(crate) struct Peers {
-    started: Instant,
+    clock: Clock,
     pub(super) me: Member,
     /// The template for the first message on each connection that this worker opens. [`Peers::open_at`] sets the target
     /// process and shard.
@@ -61,11 +62,11 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    pub(crate) fn new(config: &WorkerConfig) -> Self {
+    pub(in crate::worker) fn new(config: &WorkerConfig, clock: Clock) -> Self {
         let shard = &config.shard;
         let (cluster, from) = (Some(shard.cluster), Some(shard.me));
         Self {
-            started: Instant::now(),
+            clock,
             me: shard.me,
             hello: Hello { purpose: Purpose::Data, shard: shard.shard.0, cluster, from, to: None },
             map: AtomicRefCell::default(),
@@ -83,8 +84,7 @@ impl Peers {
         }
     }
 
-    /// This worker's monotonic clock. Its initial value is 24 hours, so that subtracting a long period does not
-    /// underflow.
+    /// This worker's monotonic clock.
     pub(crate) fn now(&self) -> Timestamp {
         self.time_of(Instant::now())
     }
@@ -95,7 +95,7 @@ impl Peers {
     }
 
     pub(super) fn time_of(&self, at: Instant) -> Timestamp {
-        Timestamp(86_400_000_000_000).plus(at.duration_since(self.started))
+        self.clock.time_of(at)
     }
 
     /// The next unused id, for streams and sessions.
@@ -210,24 +210,9 @@ impl Peers {
             }
         });
         if !outbox.proposals.is_empty() {
-            self.propose(outbox);
-        }
-    }
-
-    fn propose(&self, outbox: &mut Outbox) {
-        let propose = |command| drop(self.to_control.send(FromWorker::Propose { command }));
-        let leader = self.me;
-        if !outbox.proposals.isr_changes.is_empty() {
-            propose(Command::AlterIsr { leader, changes: std::mem::take(&mut outbox.proposals.isr_changes) });
-        }
-        if !outbox.proposals.resign.is_empty() {
-            propose(Command::Resign { leader, vbuckets: std::mem::take(&mut outbox.proposals.resign) });
-        }
-        for (vbucket, epoch, end) in outbox.proposals.extend.drain(..) {
-            propose(Command::ExtendLineage { leader, vbucket, epoch, end });
-        }
-        for node in std::mem::take(&mut outbox.proposals.undrain) {
-            propose(Command::Undrain { node });
+            for command in std::mem::take(&mut outbox.proposals).into_commands(self.me) {
+                drop(self.to_control.send(FromWorker::Propose { command }));
+            }
         }
     }
 }

@@ -142,7 +142,7 @@ impl Session {
         let prefix = common_prefix(&open.patterns);
         let start = open.start.as_ref().and_then(|start| start.start.as_ref());
         let first_frames = matches!(start, Some(Start::Earliest(_) | Start::Latest(_))).then(Bulk::default);
-        let id = self.worker.open_subscription(Some(self.connection), open, ends, agent)?;
+        let id = self.worker.open_subscription(self.connection, open, ends, agent)?;
         Ok(Subscription {
             worker: self.worker.clone(),
             id,

@@ -135,7 +135,7 @@ async fn bulk_of_a_dropped_call_frees_its_room() {
         assert!(bulk.poll(&mut Context::from_waker(Waker::noop()), drop).is_pending());
         drop(bulk);
         assert!(worker.pushes.bytes.total() > 0);
-        while worker.pushes.waiting() + worker.pushes.bytes.total() > 0 {
+        while worker.shard.core().requests.count() + worker.pushes.bytes.total() > 0 {
             tokio::task::yield_now().await;
         }
     };

@@ -86,7 +86,7 @@ fn stalled_worker_costs_neither_the_log_nor_more_memory() {
         let stalled = WorkerId { node, shard: 1 };
         world.stall(stalled);
         world.flood(Duration::from_secs(2), |world| {
-            let shard = &world.worker(WorkerId { node, shard: 0 }).shard;
+            let shard = &world.worker(WorkerId { node, shard: 0 }).core.shard;
             let seen = shard.delivery().feed().view(VBUCKET).seen();
             let kept = usize::try_from(seen.end().since(seen.start())).unwrap() * PAYLOAD_BYTES;
             assert!(kept >= MEMORY_BYTES * 6 / 10, "node {node} keeps {kept} bytes");
@@ -118,6 +118,6 @@ fn slow_workers_do_not_push_a_node_out_of_the_isr() {
     (world.options.lost_per_mille, world.nemesis.is_calm) = (0, false);
     let (version, end) = (world.metadata.map().version(), world.now().plus(Duration::from_secs(3)));
     world.until(PATIENCE, |world| world.now() >= end);
-    assert!(world.worker(WorkerId { node: 0, shard: 0 }).shard.stats().evicted_messages > 0);
+    assert!(world.worker(WorkerId { node: 0, shard: 0 }).core.shard.stats().evicted_messages > 0);
     assert_eq!(world.metadata.map().version(), version, "an ISR has changed");
 }

@@ -59,7 +59,7 @@ fn check_copy(world: &World, at: usize, vbucket: VBucketId) -> Result<(), Broken
 /// Runs after each event of a node. In every vbucket that has the node in its ISR, the node must have all acknowledged
 /// messages.
 pub(super) fn look(world: &World, at: WorkerId) -> Result<(), Broken> {
-    let config = world.worker(at).shard.config();
+    let config = world.worker(at).core.shard.config();
     for (vbucket, known) in world.metadata.map().vbuckets() {
         if config.owns(vbucket) && known.isr.contains(&config.me) {
             check_copy(world, at.node, vbucket)?;

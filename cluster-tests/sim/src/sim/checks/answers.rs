@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use broky_host::worker::RequestId;
 use broky_proto::id::VBucketId;
 use broky_proto::v1::Position;
 use broky_proto::wire::{Fields, Push};
-use broky_shard::{ExceptionKind, Reply, Ticket};
+use broky_shard::{ExceptionKind, Reply, ShardId, Ticket, Waits};
 use rustc_hash::FxHashMap;
 
 use super::{MessageId, Place};
@@ -22,15 +23,24 @@ pub(super) struct Answers(FxHashMap<(usize, u64, Ticket), BTreeMap<u32, MessageI
 impl World {
     /// Notes the messages of a producer that a shard gets to store.
     pub(in crate::sim) fn await_answer(&mut self, at: WorkerId, request: &[u8], push: &Push, ticket: Ticket) {
+        let key = (at.node, self.nodes[at.node].life, ticket);
         if !self.is_of_producer(push) {
+            // An earlier forwarded request may have had this ticket.
+            self.checks.answers.0.remove(&key);
             return;
         }
-        let asked = self.checks.answers.0.entry((at.node, self.nodes[at.node].life, ticket)).or_default();
+        let asked = self.checks.answers.0.entry(key).or_default();
         for entry in &push.entries {
             let message = entry.message.of(request);
             let payload = Fields::scan(message).unwrap().payload.of(message);
             asked.insert(entry.index, MessageId::of(payload).unwrap());
         }
+    }
+
+    /// Forgets a complete request, because a later one may get its id.
+    pub(in crate::sim) fn forget_request(&mut self, at: WorkerId, id: RequestId) {
+        let ticket = Ticket { home: ShardId(at.shard), waits: Waits::Request(id.0) };
+        self.checks.answers.0.remove(&(at.node, self.nodes[at.node].life, ticket));
     }
 
     /// Checks the messages that a shard reports as committed, as if the answer had reached their producer.

@@ -112,7 +112,7 @@ impl World {
     /// Forgets the copies that the cluster had dropped before their loss, when a late worker takes the map with that decision.
     pub(in crate::sim) fn forget_dropped_copies(&mut self, at: WorkerId, taken: &ClusterMap) {
         let Some(process) = self.nodes[at.node].process.as_ref() else { return };
-        let config = process.workers[usize::from(at.shard)].shard.config();
+        let config = process.workers[usize::from(at.shard)].core.shard.config();
         let BestKept { copies, first_after_loss, .. } = &mut self.checks.best_kept;
         copies.retain(|(vbucket, node), (id, _)| {
             let then = taken.vbucket(*vbucket).unwrap();
@@ -144,7 +144,7 @@ impl World {
     /// Gives the models of groups and values the state of an open leader, until its lineage commits a message. Before
     /// that, another copy can still open the lineage.
     pub(super) fn adopt_recovered(&mut self, at: WorkerId) {
-        let shard = &self.nodes[at.node].process.as_ref().unwrap().workers[usize::from(at.shard)].shard;
+        let shard = &self.nodes[at.node].process.as_ref().unwrap().workers[usize::from(at.shard)].core.shard;
         for (vbucket, known) in self.metadata.map().vbuckets().filter(|(_, it)| it.lineage > Lineage(0)) {
             let Some(replica) = shard.replica(vbucket).filter(|it| it.log().lineage() == known.lineage) else {
                 continue;

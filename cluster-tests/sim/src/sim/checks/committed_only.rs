@@ -21,7 +21,7 @@ impl CommittedOnly {
 /// worker. Each message is checked only once, when the first node shows it.
 pub(super) fn look(world: &mut World, at: WorkerId) -> Result<(), Broken> {
     for vbucket in world.vbuckets.iter() {
-        let shard = &world.worker(at).shard;
+        let shard = &world.worker(at).core.shard;
         let Some(log) = shard.log(vbucket) else { continue };
         let (shown, lineage) = (shard.delivery().feed().view(vbucket).log().end(), log.lineage());
         let known = &mut world.checks.committed_only.0[usize::from(vbucket.0)];

@@ -22,6 +22,8 @@ pub struct Coverage {
     pub unknown: u64,
     /// Number of times that a node forwarded a producer's message to another node.
     pub forwarded: u64,
+    /// Number of times that a shard rejected messages, because its node had no room for their request.
+    pub overloads: u64,
     /// Number of messages that readers got.
     pub shown: u64,
     /// Number of times that a vbucket got another leader.
@@ -139,6 +141,7 @@ impl Coverage {
             (&mut self.rejected, other.rejected),
             (&mut self.unknown, other.unknown),
             (&mut self.forwarded, other.forwarded),
+            (&mut self.overloads, other.overloads),
             (&mut self.shown, other.shown),
             (&mut self.elections, other.elections),
             (&mut self.lineages, other.lineages),
@@ -209,7 +212,7 @@ impl fmt::Display for Coverage {
         let Self { pushed, acked, rejected, unknown, shown, elections, lineages, deaths, faults, .. } = self;
         let Self { stalls, posts, relayed, histories, gaps, .. } = self;
         write!(f, "{pushed} messages pushed, {acked} acked, {rejected} rejected, {unknown} unknown, ")?;
-        write!(f, "{} forwarded; {shown} shown, ", self.forwarded)?;
+        write!(f, "{} forwarded, {} refusals under overload; {shown} shown, ", self.forwarded, self.overloads)?;
         write!(
             f,
             "{posts} posts between shards, {relayed} frames relayed, {histories} histories fetched, {gaps} gaps; "

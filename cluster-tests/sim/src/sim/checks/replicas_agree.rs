@@ -43,7 +43,7 @@ struct Held {
 pub(super) fn look(world: &mut World, worker: WorkerId) -> Result<(), Broken> {
     let at = worker.node;
     for vbucket in world.vbuckets.iter() {
-        let shard = &world.worker(worker).shard;
+        let shard = &world.worker(worker).core.shard;
         if !shard.config().owns(vbucket) {
             continue;
         }

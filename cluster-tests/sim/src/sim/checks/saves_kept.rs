@@ -54,7 +54,7 @@ impl World {
 /// Runs after each event of a worker.
 pub(super) fn look(world: &mut World, at: WorkerId) -> Result<(), Broken> {
     let Some(process) = &world.nodes[at.node].process else { return Ok(()) };
-    let shard = &process.workers[usize::from(at.shard)].shard;
+    let shard = &process.workers[usize::from(at.shard)].core.shard;
     let mut joined = None;
     for (&(node, vbucket), (start_at_stop, bound)) in &mut world.checks.saves_kept.0 {
         let Some(replica) = shard.replica(vbucket) else { continue };

@@ -7,12 +7,12 @@ use broky_proto::v1::{
     GroupAction, GroupChange, JobState, JobsAction, JobsRequest, Join, Message, MessagePlace, PushRequest,
 };
 use broky_proto::wire::scan_push;
-use broky_shard::{Handling, Waits};
 use bytes::Bytes;
 use prost::Message as _;
 
 use super::queue::{NAMES, NEIGHBOURS, PACED, REMINDERS, SMALL};
 use super::{Desk, Purpose};
+use crate::sim::requests::Caller;
 use crate::sim::world::World;
 
 /// The size of the largest job, as a backlog counts it.
@@ -97,7 +97,7 @@ impl World {
         let request = Bytes::from(PushRequest { messages: vec![message], ..PushRequest::default() }.encode_to_vec());
         let push = scan_push(&request, usize::MAX).unwrap();
         let number = usize::try_from(self.worker_mut(to).next()).unwrap();
-        self.hand_out(to, request, push, (Waits::Request(number), Handling::Route));
+        self.push_at(to, request, push, Caller::Workload(number));
     }
 
     fn change_queue(&mut self, queue: usize, action: GroupAction) {

@@ -1,22 +1,22 @@
 //! Drives the real [`Coordinator`] of a simulated worker: passes inputs to it, fires its timeouts, and carries out its
 //! actions. In a real node, `node::worker::groups` does this work.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use broky_group::{Action, CallId, Coordinator, Ends, Host, Settings};
 use broky_host::shard_view::MappedShard;
+use broky_host::worker::OwnerTicket;
 use broky_proto::error::Refusal;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::PushResponse;
-use broky_shard::{Collector, Shard};
+use broky_shard::Shard;
 use bytes::Bytes;
 
 use super::host::{SimHost, SimShard};
 use super::observer::Observer;
 use crate::sim::checks::View;
 use crate::sim::desk::Scene;
-use crate::sim::records::Ticket;
 use crate::sim::streams::StreamId;
 use crate::sim::worker::WorkerId;
 use crate::sim::world::{Event, World};
@@ -46,9 +46,9 @@ pub(in crate::sim) struct Driver {
     pub(super) calls: BTreeMap<CallId, StreamId>,
     /// The outcomes of pushes, for the next turn.
     pub(in crate::sim) pushed: Vec<(broky_group::Ticket, PushResponse)>,
-    /// The questions for ends that wait for the leaders, by request number.
-    pub(in crate::sim) reads_ends: BTreeMap<usize, (CallId, Collector)>,
-    /// Their answers, for the next turn.
+    /// The subscriptions that the next turn polls.
+    pub(in crate::sim) woken: BTreeSet<OwnerTicket>,
+    /// The answers to questions for ends, for the next turn.
     pub(super) ends: Vec<(CallId, Result<Ends, Refusal>)>,
     /// The model of each group that runs here, or has run here.
     views: BTreeMap<usize, View>,
@@ -71,7 +71,7 @@ impl Driver {
             coordinator: Coordinator::new(settings),
             calls: BTreeMap::new(),
             pushed: Vec::new(),
-            reads_ends: BTreeMap::new(),
+            woken: BTreeSet::new(),
             ends: Vec::new(),
             views: BTreeMap::new(),
             turn_at: None,
@@ -115,15 +115,14 @@ impl World {
             driver.late_at = now;
         }
         let pushed = std::mem::take(&mut driver.pushed);
-        let mut wanted = self.worker(at).records.wanted();
-        wanted.retain(|ticket| matches!(ticket, Ticket::Group(_)));
+        let woken = std::mem::take(&mut driver.woken);
         for (id, response) in pushed {
             self.tell(at, |coordinator, host, out| coordinator.handle_pushed(host, id, Ok(response), out));
         }
         for (call, ends) in std::mem::take(&mut self.worker_mut(at).groups.ends) {
             self.tell(at, |coordinator, host, out| coordinator.handle_ends(host, call, ends, out));
         }
-        wanted.into_iter().for_each(|ticket| self.read_for_owner(at, ticket));
+        woken.into_iter().for_each(|ticket| self.read_for_owner(at, ticket));
         self.tell(at, Coordinator::handle_timeout);
         if self.output.is_ruled {
             self.worker(at).groups.coordinator.check_invariants(CHECKED_MAX);
@@ -181,7 +180,7 @@ impl World {
             trace,
             broken: Ok(()),
         };
-        let shard = SimShard { real: MappedShard(&worker.shard, &worker.map), is_small: self.options.has_desk() };
+        let shard = SimShard { real: MappedShard(&worker.core.shard, &worker.map), is_small: self.options.has_desk() };
         let mut host = SimHost { clock, shard, demands: &mut process.rounds_of_groups.demands, observer };
         let mut out = Vec::new();
         let result = input(coordinator, &mut host, &mut out);
@@ -239,13 +238,15 @@ impl World {
                 }
                 refusal.into_iter().for_each(|refusal| self.say(|| format!("{at} ends a call: {refusal}")));
             }
-            Action::Records(action) => self.carry_out_for_records(at, action, Ticket::Group, Shard::set_group_bytes),
+            Action::Records(action) => {
+                self.carry_out_for_records(at, action, OwnerTicket::Group, Shard::set_group_bytes)
+            }
             Action::AskStarts(call) => {
                 let starts = self.starts_at_leaders();
                 self.tell(at, |coordinator, host, out| coordinator.handle_starts(host, call, starts, out));
             }
             Action::AskEnds(call, vbuckets) => self.ask_ends_for_group(at, call, &vbuckets),
-            Action::Claim(group, bytes) => self.worker_mut(at).shard.claim(group.as_str(), bytes),
+            Action::Claim(group, bytes) => self.worker_mut(at).core.shard.claim(group.as_str(), bytes),
             Action::RequestRound => self.request_round(at.node),
             Action::Note(name, note) => self.say(|| format!("group {name} at {at}: {note:?}")),
             // A simulated member sends nothing until it has joined, and a simulated node has no data directory.

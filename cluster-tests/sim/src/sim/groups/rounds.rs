@@ -67,7 +67,7 @@ impl World {
         let members: Vec<_> = members.filter_map(|(at, it)| Some((at, it.member()?))).collect();
         for (to, member) in &members {
             let (mut round, _) = self.rounds(node).demands.round(now, members.len());
-            let me = self.worker(WorkerId { node, shard: 0 }).shard.config().me;
+            let me = self.worker(WorkerId { node, shard: 0 }).core.shard.config().me;
             self.rounds(node).sent.entry(*member).or_default().shorten(me.incarnation, &mut round);
             let number = round.number();
             let answer = self.answer_round(*to, round);
@@ -93,7 +93,13 @@ impl World {
     pub(in crate::sim) fn await_gates(&mut self, node: usize) {
         // The hoard has no groups, and its rule allows no process to exceed its memory meanwhile.
         if self.options.has_records() && self.options.hoard_every_ms == 0 {
-            self.nodes[node].process.as_mut().unwrap().workers.iter_mut().for_each(|worker| worker.shard.await_gates());
+            self.nodes[node]
+                .process
+                .as_mut()
+                .unwrap()
+                .workers
+                .iter_mut()
+                .for_each(|worker| worker.core.shard.await_gates());
             self.rounds(node).awaits_gates = true;
             self.request_round(node);
         }
@@ -101,7 +107,7 @@ impl World {
 
     fn stored_gates(&self) -> Vec<StoredGates> {
         let shards = (0..self.nodes.len()).flat_map(|asked| self.running_shards(asked));
-        shards.map(|at| stored_gates(&MappedShard(&self.worker(at).shard, &self.worker(at).map))).collect()
+        shards.map(|at| stored_gates(&MappedShard(&self.worker(at).core.shard, &self.worker(at).map))).collect()
     }
 
     fn ask_for_stored_gates(&mut self, node: usize) {
@@ -127,7 +133,7 @@ impl World {
     /// Asks for the floors that the shards of a node need, and passes the answers to them.
     fn ask_for_floors(&mut self, node: usize) -> Urgency {
         let process = self.nodes[node].process.as_mut().unwrap();
-        let pinned: Vec<_> = process.workers.iter_mut().map(|worker| worker.shard.ask_floors()).collect();
+        let pinned: Vec<_> = process.workers.iter_mut().map(|worker| worker.core.shard.ask_floors()).collect();
         let urgency = pinned.iter().map(|(_, urgency)| *urgency).max().unwrap_or_default();
         let map = process.map.clone();
         for (from, ends) in floors_from(&map, Some(process.member.node), pinned.into_iter().map(|(ends, _)| ends)) {
@@ -163,13 +169,13 @@ impl World {
 
     fn answer_round(&mut self, node: usize, round: Round) -> Answer {
         let first = WorkerId { node, shard: 0 };
-        let real = MappedShard(&self.worker(first).shard, &self.worker(first).map);
+        let real = MappedShard(&self.worker(first).core.shard, &self.worker(first).map);
         let room = SimShard { real, is_small: self.options.has_desk() }.room();
         let now = self.clock(first);
         let mut answer = self.rounds(node).leases.handle_round(now, round, room);
-        answer.shares = share_rooms(&self.worker(first).shard);
+        answer.shares = share_rooms(&self.worker(first).core.shard);
         let workers = &self.nodes[node].process.as_ref().unwrap().workers;
-        answer.limits_in_shares = workers.iter().flat_map(|worker| limits_in_shares(&worker.shard)).collect();
+        answer.limits_in_shares = workers.iter().flat_map(|worker| limits_in_shares(&worker.core.shard)).collect();
         self.publish_gates(node);
         if self.rounds(node).leases.next_timeout().is_some() {
             self.request_round(node);
@@ -181,7 +187,7 @@ impl World {
         let process = self.nodes[node].process.as_mut().unwrap();
         let Some(gates) = process.rounds_of_groups.leases.take_changed() else { return };
         let gates: Vec<_> = gates.map(|gate| gate.0.clone()).collect();
-        process.workers.iter_mut().for_each(|worker| worker.shard.set_gates(gates.clone()));
+        process.workers.iter_mut().for_each(|worker| worker.core.shard.set_gates(gates.clone()));
     }
 
     fn rounds(&mut self, node: usize) -> &mut Rounds {

@@ -7,17 +7,15 @@ use std::time::Duration;
 
 use broky_host::mqtt::ShardNode;
 use broky_host::shard_view::MappedShard;
+use broky_host::worker::OwnerTicket;
 use broky_mqtt::{Action, Broker, LinkId, Node, Note, Settings, Ticket};
-use broky_proto::error::Refusal;
 use broky_proto::time::Timestamp;
 use broky_records::WorkerAddress;
 use broky_shard::Shard;
-use bytes::Bytes;
 
 use super::channels::Socket;
 use super::node::{Crowded, QuietCluster};
 use crate::sim::metadata::CLUSTER;
-use crate::sim::records;
 use crate::sim::streams::{Item, Side, StreamId};
 use crate::sim::worker::WorkerId;
 use crate::sim::world::{Event, World};
@@ -30,6 +28,8 @@ pub(in crate::sim) struct Driver {
     pub(super) sockets: BTreeMap<StreamId, Socket>,
     pub(super) links: BTreeMap<LinkId, (StreamId, Side)>,
     pub(super) calls: BTreeMap<Ticket, StreamId>,
+    /// The subscriptions that the next turn polls.
+    pub(in crate::sim) woken: Vec<OwnerTicket>,
     turn_at: Option<Timestamp>,
 }
 
@@ -42,7 +42,7 @@ impl World {
         let settings = Settings {
             cluster: CLUSTER,
             vbuckets: self.vbuckets,
-            me: WorkerAddress { member: self.worker(at).shard.config().me, worker: at.shard },
+            me: WorkerAddress { member: self.worker(at).core.shard.config().me, worker: at.shard },
             workers: self.workers_of(at.node).count(),
             packet_bytes_max: 1 << 20,
             queue_bytes_max: usize::try_from(self.options.mqtt_queue_bytes).unwrap(),
@@ -54,6 +54,7 @@ impl World {
             sockets: BTreeMap::new(),
             links: BTreeMap::new(),
             calls: BTreeMap::new(),
+            woken: Vec::new(),
             turn_at: None,
         });
         self.tell_broker(at, Broker::handle_map);
@@ -76,11 +77,12 @@ impl World {
             usize::try_from(self.options.mqtt_room_bytes).ok().filter(|it| *it > 0 && !self.nemesis.is_calm);
         let node = &mut self.nodes[at.node];
         let worker = &mut node.process.as_mut().unwrap().workers[usize::from(at.shard)];
-        let Driver { broker, turn_at, .. } = worker.mqtt.as_mut().unwrap();
-        let shard = &Crowded { shard: MappedShard(&worker.shard, &worker.map), share_bytes };
+        let Driver { broker, woken, turn_at, .. } = worker.mqtt.as_mut().unwrap();
+        let shard = &Crowded { shard: MappedShard(&worker.core.shard, &worker.map), share_bytes };
         let cluster = &QuietCluster;
         let result = input(broker, &ShardNode { shard, map: &worker.map, cluster, now, cluster_ns: &|| cluster_ns });
-        let next = if broker.has_work() || !broker.actions().is_empty() { Some(now) } else { broker.next_timeout() };
+        let has_work = broker.has_work() || !broker.actions().is_empty() || !woken.is_empty();
+        let next = if has_work { Some(now) } else { broker.next_timeout() };
         let next = next.map(|next| self.schedule.now().plus(node.clock.takes(next.since(now)).max(TURN_MIN)));
         if let Some(next) = next.filter(|next| turn_at.is_none_or(|known| *next < known)) {
             *turn_at = Some(next);
@@ -94,6 +96,7 @@ impl World {
         if self.driver(at).turn_at.is_none_or(|turn| now < turn) {
             return;
         }
+        let woken = std::mem::take(&mut self.driver(at).woken);
         let actions = self.tell_broker(at, |broker, node| {
             if broker.has_work() || broker.next_timeout().is_some_and(|at| at <= node.now()) {
                 broker.turn(node);
@@ -102,6 +105,7 @@ impl World {
             std::mem::take(broker.actions())
         });
         actions.into_iter().for_each(|action| self.carry_out_for_broker(at, action));
+        woken.into_iter().for_each(|ticket| self.read_for_owner(at, ticket));
         self.driver(at).turn_at = None;
         self.tell_broker(at, |_, _| ());
     }
@@ -114,7 +118,7 @@ impl World {
         match action {
             Action::Wake(connection) => self.wake_socket(at, connection),
             Action::Records(action) => {
-                self.carry_out_for_records(at, action, records::Ticket::Mqtt, Shard::set_session_bytes)
+                self.carry_out_for_records(at, action, OwnerTicket::Mqtt, Shard::set_session_bytes)
             }
             Action::Call(ticket, group) => self.dial_coordinator(at, ticket, &group),
             Action::Request(ticket, request) => {
@@ -140,12 +144,5 @@ impl World {
             }
             Action::Note(Note::Closed(..) | Note::SameId(_) | Note::Retries(_)) => {}
         }
-    }
-
-    pub(in crate::sim) fn deliver_to_broker(&mut self, at: WorkerId, ticket: Ticket, frame: &Result<Bytes, Refusal>) {
-        // The poll itself can have woken the subscription.
-        let read = broky_records::Action::Read(ticket);
-        self.driver(at).broker.actions().retain(|action| !matches!(action, Action::Records(it) if *it == read));
-        self.tell_broker(at, |broker, node| broker.handle_delivery(node, ticket, frame));
     }
 }

@@ -126,7 +126,7 @@ impl World {
             let mut committed = (0..position.count).rev().filter(|number| !is_excepted(position.first + number));
             let Some(last) = committed.next() else { continue };
             let vbucket = VBucketId(u16::try_from(position.vbucket).unwrap());
-            let shard = &self.worker(at).shard;
+            let shard = &self.worker(at).core.shard;
             let leader = shard.replica(vbucket).and_then(Replica::leader);
             let Some(epoch) = leader.map(broky_replication::Leader::epoch) else { continue };
             let offset = Offset(position.offset + u64::from(last));

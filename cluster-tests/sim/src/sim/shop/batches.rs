@@ -10,12 +10,12 @@ use broky_proto::id::{Sequence, Token};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{ErrorCode, Message, OutcomeKind, PushRequest, PushResponse};
 use broky_proto::wire::scan_push;
-use broky_shard::{Collector, Handling, PartOutcome, Waits};
 use bytes::Bytes;
 use prost::Message as _;
 
 use super::{JOBS, PATIENCE, Target};
 use crate::sim::checks::Broken;
+use crate::sim::requests;
 use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
 
@@ -28,7 +28,7 @@ const IDS: i64 = 1 << 32;
 pub(super) struct Caller {
     /// Has no messages between two batches.
     request: PushRequest,
-    attempt: Option<(Target, usize, Timestamp, Collector)>,
+    attempt: Option<(Target, usize, Timestamp)>,
     pushed: i64,
     /// The number of the latest committed job, unless its vbucket has lost its copies since.
     committed: Option<i64>,
@@ -70,7 +70,7 @@ impl World {
             self.begin_batch(at);
         }
         let this = &self.shop.callers[at];
-        if !this.is_busy() || this.attempt.as_ref().is_some_and(|(_, _, until, _)| now <= *until) {
+        if !this.is_busy() || this.attempt.as_ref().is_some_and(|(_, _, until)| now <= *until) {
             return;
         }
         let vbucket = self.vbuckets.vbucket_of(Token::of(b"", &this.request.messages[0].key));
@@ -79,8 +79,8 @@ impl World {
         let request = Bytes::from(self.shop.callers[at].request.encode_to_vec());
         let push = scan_push(&request, usize::MAX).unwrap();
         let patience = if self.nemesis.is_calm { 4 * PATIENCE } else { self.shop.rng.around(PATIENCE / 4) };
-        self.shop.callers[at].attempt = Some((to, number, now.plus(patience), Collector::new(&push)));
-        self.hand_out(to.0, request, push, (Waits::Request(number), Handling::Route));
+        self.shop.callers[at].attempt = Some((to, number, now.plus(patience)));
+        self.push_at(to.0, request, push, requests::Caller::Workload(number));
     }
 
     /// The caller that waits for the request with this number.
@@ -89,10 +89,9 @@ impl World {
         self.shop.callers.iter().position(|it| it.attempt.as_ref().is_some_and(|(to, own, ..)| (*to, *own) == asked))
     }
 
-    pub(in crate::sim) fn take_batch_outcome(&mut self, at: usize, outcome: PartOutcome) {
+    pub(in crate::sim) fn take_batch_response(&mut self, at: usize, response: &PushResponse) {
         let this = &mut self.shop.callers[at];
-        let Some((.., collector)) = this.attempt.take_if(|(.., collector)| collector.take(outcome)) else { return };
-        let response = collector.into_response();
+        this.attempt = None;
         this.has_met_full_group |= response.outcomes.iter().any(|it| it.code() == ErrorCode::BacklogFull);
         if response.outcomes.iter().any(|it| it.retry) {
             return;
@@ -100,7 +99,7 @@ impl World {
         let count = std::mem::take(&mut this.request.messages).len();
         let is_excused = this.pushed - i64::try_from(count).unwrap() < this.excused;
         self.checks.coverage.full_batches += u64::from(std::mem::take(&mut this.has_met_full_group));
-        if !is_excused && !is_proven(&response, count) {
+        if !is_excused && !is_proven(response, count) {
             self.judge(Err(("batches", format!("a batch ends with {response:?}"))));
         }
     }

@@ -8,12 +8,13 @@ use broky_proto::frame::Deframer;
 use broky_proto::read;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{self, Delivery, Message, ValueResponse, start::Start};
-use broky_shard::{Collector, Handling, PartOutcome, ReaderId, Waits};
+use broky_shard::{PartOutcome, ReaderId};
 use bytes::Bytes;
 use prost::Message as _;
 
 use super::linearizable::Floors;
 use super::{PATIENCE, Target, VALUES};
+use crate::sim::requests::Caller;
 use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
 
@@ -32,7 +33,7 @@ pub(super) struct Read {
 
 enum Stage {
     /// The request with this number is on its way to the leaders.
-    Asking(usize, Collector),
+    Asking(usize),
     /// A read of all keys collects the values of its subscription.
     Collecting(ReaderId, BTreeMap<Bytes, Message>),
 }
@@ -63,32 +64,26 @@ impl World {
         };
         let number = usize::try_from(self.worker_mut(to.0).next()).unwrap();
         let until = self.now().plus(self.shop.rng.around(PATIENCE / 2));
-        let stage = Stage::Asking(number, Collector::new(&push));
+        let stage = Stage::Asking(number);
         self.shop.reads.push(Read { to, until, floors: self.shop.linearizable.floors(), key, stage });
-        self.hand_out(to.0, request, push, (Waits::Request(number), Handling::Route));
+        self.push_at(to.0, request, push, Caller::Workload(number));
     }
 
     /// The read that waits for the request with this number.
     pub(in crate::sim) fn read_of(&self, at: WorkerId, number: usize) -> Option<usize> {
-        let is_it = |read: &Read| matches!(read.stage, Stage::Asking(asked, _) if asked == number);
+        let is_it = |read: &Read| matches!(read.stage, Stage::Asking(asked) if asked == number);
         self.shop.reads.iter().position(|read| read.to == (at, self.nodes[at.node].life) && is_it(read))
     }
 
     pub(in crate::sim) fn take_read_outcome(&mut self, at: usize, outcome: PartOutcome) {
-        let Stage::Asking(_, collector) = &mut self.shop.reads[at].stage else { unreachable!("the read has asked") };
-        if !collector.take(outcome) {
-            return;
-        }
         let read = self.shop.reads.remove(at);
         let worker = read.to.0;
-        if let Err(refusal) = self.take_answer(read) {
+        if let Err(refusal) = self.take_answer(read, outcome) {
             self.say(|| format!("a read at {worker} is refused: {refusal}"));
         }
     }
 
-    fn take_answer(&mut self, read: Read) -> Result<(), Refusal> {
-        let Stage::Asking(_, collector) = read.stage else { unreachable!("the read has asked") };
-        let outcome = collector.into_part();
+    fn take_answer(&mut self, read: Read, outcome: PartOutcome) -> Result<(), Refusal> {
         if let Some(key) = &read.key {
             let found = ValueResponse::decode(outcome.into_value()?.unwrap_or_default()).unwrap().value;
             self.check_read(&read.floors, key, found.as_ref());

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use broky_proto::id::{Sequence, Token};
 use broky_proto::time::Timestamp;
-use broky_proto::v1::{Message, OutcomeKind, PushRequest};
+use broky_proto::v1::{Message, OutcomeKind, PushRequest, PushResponse};
 use broky_proto::wire::scan_push;
-use broky_shard::{Collector, Handling, PartOutcome, Waits};
 use bytes::Bytes;
 use prost::Message as _;
 
 use super::{JOBS, PATIENCE, Shop, Target, VALUES};
+use crate::sim::requests::Caller;
 use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
 
@@ -26,7 +26,6 @@ struct Attempt {
     to: Target,
     number: usize,
     until: Timestamp,
-    collector: Collector,
 }
 
 impl Writer {
@@ -100,8 +99,8 @@ impl World {
         let request = Bytes::from(this.request.encode_to_vec());
         let push = scan_push(&request, usize::MAX).unwrap();
         let patience = if self.nemesis.is_calm { 4 * PATIENCE } else { self.shop.rng.around(PATIENCE / 4) };
-        this.attempt = Some(Attempt { to, number, until: now.plus(patience), collector: Collector::new(&push) });
-        self.hand_out(to.0, request, push, (Waits::Request(number), Handling::Route));
+        this.attempt = Some(Attempt { to, number, until: now.plus(patience) });
+        self.push_at(to.0, request, push, Caller::Workload(number));
     }
 
     /// The writer that waits for the request with this number.
@@ -110,10 +109,10 @@ impl World {
         self.shop.writers.iter().position(|writer| writer.attempt.as_ref().is_some_and(is_it))
     }
 
-    pub(in crate::sim) fn take_write_outcome(&mut self, writer: usize, outcome: PartOutcome) {
+    pub(in crate::sim) fn take_write_response(&mut self, writer: usize, mut response: PushResponse) {
         let this = &mut self.shop.writers[writer];
-        let Some(attempt) = this.attempt.take_if(|it| it.collector.take(outcome)) else { return };
-        let outcome = attempt.collector.into_response().outcomes.remove(0);
+        let attempt = this.attempt.take().unwrap();
+        let outcome = response.outcomes.remove(0);
         let message = this.request.messages[0].clone();
         let write = message.ts_producer;
         if outcome.kind() == OutcomeKind::Committed || !outcome.retry {
