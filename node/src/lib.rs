@@ -1,20 +1,35 @@
-//! A broky node: its settings, threads and ports, its answers to admin queries, and its metrics. The crates `ring` and
-//! `shard` make the decisions, and do no I/O.
+//! A broky node: its settings, threads and ports, its answers to admin queries, and its metrics. The pure crates below
+//! `host` make the decisions, and do no I/O.
 //!
-//! A node has several worker threads, and one control thread:
+//! A node has several worker threads, and one control thread. A module imports only those above it in this table.
 //!
-//! - `worker`: moves the messages between sockets and its shard. Clients reach it through `gateway`, as the users of
-//!   `access`.
-//! - `threads`: runs the workers, on one thread while that thread can carry the load.
-//! - `node`: the control thread. It runs the control plane, accepts connections, and serves `admin`.
+//! | module | contents |
+//! |---|---|
+//! | `platform` | the calls that differ between systems |
+//! | `helpers` | small tools without state of the node |
+//! | `audit` | the log of destructive calls |
+//! | `facts` | losses, shortages, time zones and the definitions of groups |
+//! | `allowances` | the demands of this node's groups |
+//! | `memory` | the limit of the process, and the charges of clients |
+//! | `access` | users, permissions and the node's certificate |
+//! | `config` | the settings, and the errors of a start |
+//! | `threads` | runs the workers, on one thread while that thread can carry the load |
+//! | `worker` | moves the messages between sockets and a shard |
+//! | `exchange` | the questions between nodes that groups and requests need |
+//! | `ready` | the readiness of the node |
+//! | `saved` | the file of a planned stop |
+//! | `gateway` | the protocols of clients |
+//! | `admin` | the admin port: reports, metrics and commands |
+//! | `node` | start and stop, and the control thread |
 
 #![deny(missing_docs)]
 
 mod access;
 mod admin;
+mod allowances;
 mod audit;
-mod backlogs;
 mod config;
+mod exchange;
 mod facts;
 mod gateway;
 mod helpers;

@@ -4,35 +4,34 @@
 //! this one unready. A rolling restart stops the next node when this one is ready, so a new process must not be ready
 //! too early. [`Control::not_ready`] weighs both for the copies and the vote.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 
 use broky_control::Control;
 use broky_net::tls::NodeTls;
 
-use crate::admin::ask;
+use crate::exchange::{Workers, ask};
 use crate::helpers::words::list;
-use crate::worker::{Inbox, Recovery, ToWorker};
+use crate::worker::{Recovery, ToWorker};
 
 /// The parts of the node on which its readiness depends.
 #[derive(Debug)]
 pub(crate) struct Readiness {
     control: Control,
     tls: Option<Arc<NodeTls>>,
-    /// The inboxes of the workers. Empty until the workers run.
-    inboxes: Arc<OnceLock<Vec<Inbox>>>,
+    workers: Workers,
     is_stopping: AtomicBool,
 }
 
 impl Readiness {
-    pub(crate) fn new(control: Control, tls: Option<Arc<NodeTls>>, inboxes: Arc<OnceLock<Vec<Inbox>>>) -> Self {
-        Self { control, tls, inboxes, is_stopping: AtomicBool::new(false) }
+    pub(crate) fn new(control: Control, tls: Option<Arc<NodeTls>>, workers: Workers) -> Self {
+        Self { control, tls, workers, is_stopping: AtomicBool::new(false) }
     }
 
     /// The reason why this node is not ready. `None` when it is ready.
     pub(crate) async fn obstacle(&self) -> Option<String> {
         let mut recoveries = Vec::new();
-        for inbox in self.inboxes.get().into_iter().flatten().take_while(|_| !self.is_stopping()) {
+        for inbox in self.workers.inboxes().iter().take_while(|_| !self.is_stopping()) {
             let Some(recovery) = ask(inbox, ToWorker::Recovery).await else {
                 return Some("a worker does not answer".to_owned());
             };
@@ -57,14 +56,14 @@ impl Readiness {
             }
             return Some(reason);
         }
-        self.control.not_ready().or_else(|| self.inboxes.get().is_none().then(|| "starting".to_owned()))
+        self.control.not_ready().or_else(|| (!self.workers.have_started()).then(|| "starting".to_owned()))
     }
 
     /// Whether a client that can choose its node should use this one. A lone survivor is the best choice that is left.
     pub(crate) fn wants_clients(&self) -> bool {
         let is_aside = self.control.me().is_some_and(|me| self.control.map().borrow().aside() == Some(me));
         let has_better_peer = self.control.cut_off().borrow().as_ref().map_or(is_aside, |reach| reach.has_silent_voter);
-        self.inboxes.get().is_some() && !self.is_stopping() && !has_better_peer
+        self.workers.have_started() && !self.is_stopping() && !has_better_peer
     }
 
     pub(crate) fn control(&self) -> &Control {

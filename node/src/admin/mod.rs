@@ -15,8 +15,8 @@ pub(crate) mod report;
 mod routes;
 pub(crate) mod token;
 
-use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::sync::Arc;
+use std::time::{Instant, UNIX_EPOCH};
 
 use broky_admin::{Answer, Caller, Guard, Tls};
 use broky_control::{ClusterStatus, Control};
@@ -26,20 +26,17 @@ use futures_util::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderMap, StatusCode, header};
 use tokio::net::TcpListener;
-use tokio::sync::oneshot;
 
 use self::report::events::keep_watching;
-use self::report::{Journal, keep_history, keep_recording};
+use self::report::{Journal, keep_history};
 use crate::access::Credential;
-use crate::backlogs::Hub;
 use crate::config::NodeConfig;
+use crate::exchange::Workers;
+use crate::facts::Facts;
 use crate::helpers::task::{AbortOnDrop, spawn};
 use crate::memory::clients::ClientMemory;
 use crate::ready::Readiness;
-use crate::worker::{Inbox, Recovery, ToWorker};
-
-/// How long the admin server waits for a worker's answer.
-const STATS_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::worker::Recovery;
 
 /// The parts of the node that the admin HTTP server reads.
 pub(crate) struct Admin {
@@ -47,8 +44,7 @@ pub(crate) struct Admin {
     pub(crate) control: Control,
     pub(crate) address: String,
     pub(crate) config: NodeConfig,
-    /// The inbox of each worker thread, for requests such as `ToWorker::Logs`. Empty until the workers have started.
-    pub(crate) inboxes: Arc<OnceLock<Vec<Inbox>>>,
+    pub(crate) workers: Workers,
     pub(crate) client_port: Arc<Port>,
     pub(crate) client_memory: Arc<ClientMemory>,
     pub(crate) admin_port: Arc<Port>,
@@ -56,7 +52,7 @@ pub(crate) struct Admin {
     pub(crate) local_refusal: Option<String>,
     pub(crate) started: Instant,
     pub(crate) journal: Journal,
-    pub(crate) hub: Arc<Hub>,
+    pub(crate) facts: Arc<Facts>,
     pub(crate) readiness: Arc<Readiness>,
 }
 
@@ -68,10 +64,7 @@ pub(crate) async fn serve(listener: Option<TcpListener>, admin: Arc<Admin>) {
         Some(tls) => Tls::Offered(tls),
         None => Tls::Off,
     };
-    admin.answer_peers();
-    let _keeping =
-        [spawn(keep_history(admin.clone())), spawn(keep_recording(admin.clone())), spawn(keep_watching(admin.clone()))]
-            .map(AbortOnDrop);
+    let _keeping = [spawn(keep_history(admin.clone())), spawn(keep_watching(admin.clone()))].map(AbortOnDrop);
     let Some(listener) = listener else { return std::future::pending().await };
     let routes = routes::routes(&admin);
     let guard = Arc::new(Admission { hosts: foreign::Hosts::new(&admin), admin });
@@ -139,22 +132,4 @@ impl Admin {
         let expires = self.config.tls.as_ref()?.expires();
         Some(expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
     }
-
-    /// Sends a request, such as `ToWorker::Logs`, to each worker in turn, and returns the answers. `None` when a worker
-    /// does not answer.
-    pub(crate) async fn ask_workers<T>(&self, question: impl Fn(oneshot::Sender<T>) -> ToWorker) -> Option<Vec<T>> {
-        let mut answers = Vec::new();
-        for inbox in self.inboxes.get().into_iter().flatten() {
-            answers.push(ask(inbox, &question).await?);
-        }
-        Some(answers)
-    }
-}
-
-/// Sends a request to a worker, and returns the answer. `question` builds the request from the reply channel. `None`
-/// when the worker does not answer within [`STATS_TIMEOUT`].
-pub(crate) async fn ask<T>(inbox: &Inbox, question: impl FnOnce(oneshot::Sender<T>) -> ToWorker) -> Option<T> {
-    let (answer, answered) = oneshot::channel();
-    inbox.send(question(answer)).ok()?;
-    tokio::time::timeout(STATS_TIMEOUT, answered).await.ok()?.ok()
 }

@@ -159,7 +159,8 @@ fn unresponsive() -> Answer {
 }
 
 async fn metrics(admin: Arc<Admin>, _: Call) -> Answer {
-    let (Some(workers), Some(groups)) = (admin.ask_workers(ToWorker::Stats).await, admin.own_groups(true).await) else {
+    let (Some(workers), Some(groups)) = (admin.workers.ask_all(ToWorker::Stats).await, admin.own_groups(true).await)
+    else {
         return unresponsive();
     };
     Answer::Metrics(metrics::render(&admin, &workers, groups))
@@ -185,7 +186,7 @@ async fn overview(admin: Arc<Admin>, Call { query, .. }: Call) -> Answer {
 }
 
 async fn status(admin: Arc<Admin>, _: Call) -> Answer {
-    let Some(workers) = admin.ask_workers(ToWorker::Stats).await else { return unresponsive() };
+    let Some(workers) = admin.workers.ask_all(ToWorker::Stats).await else { return unresponsive() };
     let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
     let cluster = admin.cluster(&Recovery::sum(workers.iter().map(|worker| worker.recovery.clone())));
     let outlook = admin.outlook_with_files(&cluster).await;
@@ -195,7 +196,7 @@ async fn status(admin: Arc<Admin>, _: Call) -> Answer {
         address: admin.address.clone(),
         uptime_seconds: admin.started.elapsed().as_secs_f64(),
         certificate_expires: admin.certificate_expires(),
-        time_zones: Some(admin.hub.zones.source()),
+        time_zones: Some(admin.facts.zones.source()),
         access_hash: Some(admin.config.access.file_hash()),
         workers: admin.config.threads().get().into(),
         shards: admin.control.map().borrow().shards().map_or(0, |shards| shards.get().into()),

@@ -10,7 +10,7 @@ mod shell;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::path::Path;
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use broky_control::host::Listener;
@@ -24,15 +24,16 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::admin::Admin;
 use crate::admin::report::Journal;
-use crate::backlogs::{Definitions, Hub};
 use crate::config::{NodeConfig, StartError};
+use crate::exchange::{Exchange, Workers};
+use crate::facts::Facts;
 use crate::gateway::{SILENT_BYTES, StandardServices};
 use crate::helpers::advertise::advertised;
 use crate::memory::clients::ClientMemory;
 use crate::node::shell::{Shell, Thread, budget};
 use crate::ready::Readiness;
 use crate::saved::{Saved, others_have_all, prepare_view, save};
-use crate::worker::Inbox;
+use crate::worker::Errands;
 
 /// A running node. Drop it to stop the node.
 #[derive(Debug)]
@@ -41,8 +42,8 @@ pub struct Node {
     peer_address: SocketAddr,
     admin_address: SocketAddr,
     control: Control,
-    workers: NonZeroU16,
-    inboxes: Arc<OnceLock<Vec<Inbox>>>,
+    threads: NonZeroU16,
+    workers: Workers,
     started: Option<oneshot::Receiver<Result<(), StartError>>>,
     thread: Option<(oneshot::Sender<()>, Thread)>,
 }
@@ -114,42 +115,46 @@ impl Node {
         saved.iter().for_each(|saved| saved.note_start(control.boot()));
         let client_memory = ClientMemory::new(config.connection_bytes());
         let client_port = Port::clients(client_memory.bytes_max / 4 / SILENT_BYTES);
-        let inboxes = Arc::new(OnceLock::new());
-        let readiness = Arc::new(Readiness::new(control.clone(), config.tls.clone(), inboxes.clone()));
+        let workers = Workers::default();
+        let readiness = Arc::new(Readiness::new(control.clone(), config.tls.clone(), workers.clone()));
         let standard = StandardServices::new(readiness.clone()).map_err(system("the gRPC services"))?;
-        let (hub, errands) = Hub::new(Definitions::open(config.data_dir.as_deref()));
+        let facts = Facts::open(config.data_dir.as_deref());
+        let exchange = Arc::new(Exchange::new(config.name.clone(), control.clone(), workers.clone(), facts.clone()));
+        let (errands, errand_queue) = Errands::open();
         let admin = Admin {
             name: config.name.clone(),
             control: control.clone(),
             address: addresses.client,
             config: config.clone(),
-            inboxes: inboxes.clone(),
+            workers: workers.clone(),
             client_port: client_port.clone(),
             client_memory: client_memory.clone(),
             admin_port: Port::admin(),
             local_refusal: crate::admin::token::issue(&config, admin_address),
             started: Instant::now(),
             journal: Journal::default(),
-            hub: hub.clone(),
+            facts: facts.clone(),
             readiness,
         };
         let (report, started) = oneshot::channel();
-        let workers = config.threads();
+        let threads = config.threads();
         let shell = Shell {
             config,
             control: control.clone(),
             standard,
-            inboxes: inboxes.clone(),
+            workers: workers.clone(),
             client_port,
             client_memory,
             second_listener,
             data_connections,
-            hub,
+            facts,
+            exchange,
+            errands,
             saved,
         };
-        let thread = shell.spawn(runtime, clients, admins, (admin, errands), report)?;
+        let thread = shell.spawn(runtime, clients, admins, (admin, errand_queue), report)?;
         let (started, thread) = (Some(started), Some(thread));
-        Ok(Self { client_address, peer_address, admin_address, control, workers, inboxes, started, thread })
+        Ok(Self { client_address, peer_address, admin_address, control, threads, workers, started, thread })
     }
 
     /// Waits until the node accepts calls. That can take until other nodes have joined.
@@ -193,7 +198,7 @@ impl Node {
     /// The number of worker threads of this process. Zero before the node accepts calls.
     #[must_use]
     pub fn workers(&self) -> usize {
-        self.inboxes.get().map_or(0, |_| self.workers.get().into())
+        if self.workers.have_started() { self.threads.get().into() } else { 0 }
     }
 
     /// Stops the node: rejects new connections, notifies subscribers and publishers, and waits until all threads have

@@ -1,8 +1,8 @@
 //! The control thread: waits for a cluster, starts the workers, serves their requests, and stops them.
 
 use std::num::NonZeroU16;
+use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -21,8 +21,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::access;
 use crate::access::certificate::keep_fresh;
 use crate::admin::{self, Admin};
-use crate::backlogs::{self, Errand, Hub};
 use crate::config::{NodeConfig, StartError};
+use crate::exchange::{Exchange, Workers};
+use crate::facts::{Facts, definitions};
 use crate::gateway::{ClientPort, StandardServices, serve_lobby};
 use crate::helpers::task::{AbortOnDrop, spawn};
 use crate::memory::clients::ClientMemory;
@@ -32,7 +33,7 @@ use crate::node::accept::keep_accepting;
 use crate::platform::CORES;
 use crate::saved::{Saved, keep_reporting, keep_room};
 use crate::threads::Running;
-use crate::worker::{Ended, FromWorker, InTransit, Inbox, SharedLinks, Start, ToWorker, WorkerConfig};
+use crate::worker::{Ended, Errand, Errands, FromWorker, InTransit, SharedLinks, Start, ToWorker, WorkerConfig};
 
 /// How long a starting node waits for every vbucket to get a leader. After that time, the node serves clients anyway,
 /// because some vbuckets may stay leaderless until more nodes have started.
@@ -48,14 +49,15 @@ pub(crate) struct Shell {
     pub(crate) config: NodeConfig,
     pub(crate) control: Control,
     pub(crate) standard: StandardServices,
-    /// The inboxes of the workers. Empty until the workers run.
-    pub(crate) inboxes: Arc<OnceLock<Vec<Inbox>>>,
+    pub(crate) workers: Workers,
     pub(crate) client_port: Arc<Port>,
     pub(crate) client_memory: Arc<ClientMemory>,
     /// The listener of `--mqtt-listen`, until the workers start.
     pub(crate) second_listener: Option<std::net::TcpListener>,
     pub(crate) data_connections: mpsc::UnboundedReceiver<DataConnection>,
-    pub(crate) hub: Arc<Hub>,
+    pub(crate) facts: Arc<Facts>,
+    pub(crate) exchange: Arc<Exchange>,
+    pub(crate) errands: Errands,
     /// The saved copies, until the workers start.
     pub(crate) saved: Option<Saved>,
 }
@@ -86,7 +88,9 @@ impl Shell {
             };
             let address = admin.address.clone();
             let admin = Arc::new(admin);
-            let _backlogs = AbortOnDrop(spawn(backlogs::serve(admin.clone(), errands)));
+            answer_peers(&self.control, &self.exchange, &admin);
+            let _exchange = AbortOnDrop(spawn(self.exchange.clone().run(errands)));
+            let _facts = AbortOnDrop(spawn(keep_facts(self.facts.clone(), self.control.clone(), self.workers.clone())));
             // The admin port of a temporary node would show a saved file to other users.
             let is_temporary = self.saved.as_ref().is_some_and(|saved| saved.ancestor().is_some());
             let serving = spawn(admin::serve((!is_temporary).then_some(admins), admin.clone()));
@@ -108,9 +112,7 @@ impl Shell {
                 _ = stopped => {}
             }
             self.standard.stop().await;
-            for inbox in self.inboxes.get().into_iter().flatten() {
-                let _ = inbox.send(ToWorker::Stop);
-            }
+            self.workers.send_to_all(|| ToWorker::Stop);
             // The workers end their open calls now. Pushes among them may need newer maps, so the control plane keeps
             // serving the workers until they have ended.
             let ended = tokio::task::spawn_blocking(move || {
@@ -126,7 +128,7 @@ impl Shell {
                 shards = ended => shards.unwrap_or_default(),
                 never = helping => match never {},
             };
-            admin.until_losses_are_recorded().await;
+            self.exchange.until_losses_are_recorded().await;
             serving.abort();
             self.control.halt().await;
             shards
@@ -177,7 +179,7 @@ impl Shell {
         let newest = map.borrow_and_update().clone();
         let told = watch::Sender::new(topology(&newest, self.config.message_bytes_max));
         let (to_control, from_workers) = mpsc::unbounded_channel();
-        self.hub.note_start(&newest, saved.is_some());
+        self.exchange.note_start(&newest, saved.is_some());
         let shards = self.shards(me, previous, &newest, saved).await;
         let started = shards.and_then(|shards| self.start_workers(shards, &newest, &told, &to_control, workers));
         let has_started = started.is_ok();
@@ -185,9 +187,8 @@ impl Shell {
         if !has_started {
             return None;
         }
-        self.hub.request_round();
-        let inboxes: Vec<_> =
-            self.inboxes.get().into_iter().flatten().take(self.config.threads().get().into()).cloned().collect();
+        self.exchange.allowances().request_round();
+        let inboxes: Vec<_> = self.workers.inboxes().iter().take(self.config.threads().get().into()).cloned().collect();
         let second = self.second_listener.take().map(tokio::net::TcpListener::from_std);
         let second =
             second.and_then(|it| it.map_err(|error| tracing::error!(%error, "--mqtt-listen does not work")).ok());
@@ -208,16 +209,11 @@ impl Shell {
                     }
                     let newest = map.borrow_and_update().clone();
                     told.send_replace(topology(&newest, self.config.message_bytes_max));
-                    for inbox in self.inboxes.get().into_iter().flatten() {
-                        // The send fails when the worker has ended. That worker needs no map any more.
-                        let _ = inbox.send(ToWorker::Map(newest.clone()));
-                    }
+                    self.workers.send_to_all(|| ToWorker::Map(newest.clone()));
                 }
                 Ok(()) = cut_off.changed() => {
                     let reach = cut_off.borrow_and_update().clone();
-                    for inbox in self.inboxes.get().into_iter().flatten() {
-                        let _ = inbox.send(ToWorker::CutOff(reach.clone()));
-                    }
+                    self.workers.send_to_all(|| ToWorker::CutOff(reach.clone()));
                 }
                 Some(connection) = self.data_connections.recv() => self.hand_on(connection),
                 Some(request) = from_workers.recv() => self.carry_out(admin, request),
@@ -228,7 +224,7 @@ impl Shell {
     /// Another node has connected to one of this node's shards. Passes the connection to that shard's worker.
     fn hand_on(&self, connection: DataConnection) {
         let hello = connection.hello;
-        let inboxes = self.inboxes.get().map(Vec::as_slice).unwrap_or_default();
+        let inboxes = self.workers.inboxes();
         match inboxes.get(usize::from(hello.shard)) {
             Some(inbox) => drop(inbox.send(ToWorker::Peer(connection))),
             // Close the connection, because this node's workers have not started yet. The other node will reconnect.
@@ -279,7 +275,7 @@ impl Shell {
                 self.config.threads().get().into(),
                 memory.clone(),
                 self.client_memory.clone(),
-                self.hub.clone(),
+                self.facts.shortages.clone(),
             );
         }
         let config = |shard| ShardConfig {
@@ -320,7 +316,8 @@ impl Shell {
         }
         let in_transit = InTransit::new(self.config.memory_bytes);
         let (senders, receivers): (Vec<_>, Vec<_>) = shards.iter().map(|_| crate::threads::mailbox::open()).unzip();
-        let inboxes = self.inboxes.get_or_init(|| senders);
+        self.workers.start(senders);
+        let inboxes = self.workers.inboxes();
         let serving = Arc::new(AtomicUsize::new(inboxes.len()));
         let shared_links = SharedLinks::default();
         let mqtt_traffic = Arc::new(crate::worker::MqttTraffic::new(inboxes.len()));
@@ -331,7 +328,7 @@ impl Shell {
             in_transit: in_transit.clone(),
             client_memory: self.client_memory.clone(),
             message_bytes_max: self.config.message_bytes_max,
-            inboxes: inboxes.clone(),
+            inboxes: inboxes.to_vec(),
             topology: told.subscribe(),
             map: map.clone(),
             to_control: to_control.clone(),
@@ -344,7 +341,9 @@ impl Shell {
             shared_links: shared_links.clone(),
             cluster_time: self.control.cluster_time(),
             access: self.config.access.clone(),
-            hub: self.hub.clone(),
+            facts: self.facts.clone(),
+            allowances: self.exchange.allowances().clone(),
+            errands: self.errands.clone(),
         };
         let mains = receivers.into_iter().zip(shards).map(|(inbox, (shard, out))| {
             let gateway = ClientPort::new(&self.config, self.standard.clone(), threads);
@@ -355,6 +354,29 @@ impl Shell {
         *workers = Some(running.map_err(|source| StartError::System { what: "a worker thread", source })?);
         Ok(())
     }
+}
+
+/// Passes each question of another node to the exchange or to the admin's reports.
+fn answer_peers(control: &Control, exchange: &Arc<Exchange>, admin: &Arc<Admin>) {
+    // Both own the control plane, which owns the handler. With strong references, none of them would ever be dropped.
+    let exchange = Arc::downgrade(exchange);
+    let admin = Arc::downgrade(admin);
+    control.answer_reports(Box::new(move |question| {
+        let exchange = exchange.upgrade();
+        let admin = admin.upgrade();
+        Box::pin(async move {
+            match serde_json::from_slice(&question) {
+                Ok(question) => exchange?.answer(question).await,
+                Err(_) => admin?.report(serde_json::from_slice(&question).ok()?).await,
+            }
+        })
+    }));
+}
+
+/// Reloads the time zones, and writes the definitions of groups. Never returns.
+async fn keep_facts(facts: Arc<Facts>, control: Control, workers: Workers) {
+    let ask_workers = || workers.ask_all(ToWorker::Definitions);
+    tokio::join!(facts.zones.keep_reloading(), definitions::keep_writing(&facts.definitions, &control, ask_workers));
 }
 
 pub(crate) fn budget(config: &NodeConfig, shards: NonZeroU16) -> Result<Budget, StartError> {

@@ -330,7 +330,7 @@ impl Connection {
         }
         let counted = self.state.logins.borrow_mut().count(&clients.access, &user);
         let counted =
-            counted.inspect_err(|_| self.worker.hub.shortages.note_for(Cause::UserConnections, &user.name, None))?;
+            counted.inspect_err(|_| self.worker.facts.shortages.note_for(Cause::UserConnections, &user.name, None))?;
         Ok(Session::new(self.worker.clone(), self.id, self.gauge(), user, (charge, counted)))
     }
 

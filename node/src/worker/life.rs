@@ -14,7 +14,8 @@ use super::inbox::{Inbox, ToWorker};
 use super::mqtt::Mqtt;
 use super::{FromWorker, Gateway, Groups, InTransit, SharedLinks, Worker};
 use crate::access::Access;
-use crate::backlogs::Hub;
+use crate::allowances::Allowances;
+use crate::facts::Facts;
 use crate::memory::clients::ClientMemory;
 use crate::threads::{Task, spawn};
 
@@ -58,7 +59,9 @@ pub(crate) struct WorkerConfig {
     /// The users and their permissions.
     pub access: Arc<Access>,
     /// The state that coordinators share with the control thread.
-    pub hub: Arc<Hub>,
+    pub facts: Arc<Facts>,
+    pub allowances: Arc<Allowances>,
+    pub errands: super::Errands,
 }
 
 /// The parts of a worker that is about to start.

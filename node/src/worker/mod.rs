@@ -17,6 +17,7 @@
 
 mod bulk;
 mod connection;
+mod errands;
 mod excerpt;
 mod groups;
 mod inbox;
@@ -64,6 +65,7 @@ pub(crate) use self::peer::peers::FromWorker;
 pub(crate) use self::peer::shared::SharedLinks;
 pub(crate) use self::retries::OlderRetries;
 pub(crate) use connection::{Connection, Gateway};
+pub(crate) use errands::{Errand, Errands};
 pub use excerpt::{Excerpt, FoundMessage};
 pub(crate) use groups::MemberCall;
 pub(crate) use inbox::{Counts, HeldLog, Inbox, ToWorker, WorkerStats};
@@ -87,7 +89,8 @@ use self::peer::forward::Forwards;
 use self::peer::peers::Peers;
 use self::peer::relays::Relays;
 use self::peer::replicate::Replication;
-use crate::backlogs::Hub;
+use crate::allowances::Allowances;
+use crate::facts::Facts;
 use crate::facts::shortages::Cause;
 use crate::memory::process::Guard;
 use crate::threads::{Cell, give_way};
@@ -121,7 +124,9 @@ struct Worker {
     /// The sums of the recoveries that the shard has reported as finished.
     recovered: Cell<Recovered>,
     last_older: retries::LastOlder,
-    hub: Arc<Hub>,
+    facts: Arc<Facts>,
+    allowances: Arc<Allowances>,
+    errands: Errands,
     cluster_time: Arc<ClusterTime>,
     /// Wakes [`Worker::keep_expiring`].
     has_expiring_values: Notify,
@@ -149,7 +154,9 @@ impl Worker {
             departed: Departed::default(),
             recovered: Cell::new(Recovered::default()),
             last_older: retries::LastOlder::new(config),
-            hub: config.hub.clone(),
+            facts: config.facts.clone(),
+            allowances: config.allowances.clone(),
+            errands: config.errands.clone(),
             cluster_time: config.cluster_time.clone(),
             has_expiring_values: Notify::new(),
         }
@@ -312,7 +319,7 @@ impl Worker {
             self.pushes.rerouting.notify_one();
         }
         if std::mem::take(&mut effects.has_refused) {
-            self.hub.shortages.note(Cause::Overload);
+            self.facts.shortages.note(Cause::Overload);
         }
         if std::mem::take(&mut effects.shard.has_new_wants) {
             self.readers.opened.notify_one();
@@ -322,7 +329,7 @@ impl Worker {
             self.has_expiring_values.notify_one();
         }
         if std::mem::take(&mut effects.shard.wants_floors) {
-            self.hub.wants_floors.notify_one();
+            self.allowances.wants_floors.notify_one();
         }
     }
 }

@@ -85,7 +85,7 @@ impl Worker {
             let kept = if recovered.has_copy { copy } else { Kept::Nothing };
             let loss = Loss::recovered(recovered.former..recovered.lineage, kept);
             self.recovered.set(self.recovered.get().combine(Recovered::of([loss]), u64::saturating_add));
-            self.hub.losses.add(recovered.vbucket, loss);
+            self.facts.losses.add(recovered.vbucket, loss);
         }
     }
 

@@ -30,7 +30,7 @@ impl LastOlder {
     pub(super) fn new(config: &WorkerConfig) -> Self {
         let unix_time = Duration::from_nanos(now_unix_ns().try_into().unwrap_or_default());
         let cluster_age = unix_time.checked_sub(founded_at(config.shard.cluster));
-        let has_seen_all = cluster_age.is_some_and(|age| age <= config.hub.uptime());
+        let has_seen_all = cluster_age.is_some_and(|age| age <= config.facts.uptime());
         Self(Cell::new((!has_seen_all).then(Instant::now)))
     }
 

@@ -91,7 +91,7 @@ impl Worker {
         let mut by_node = StreamProgress::group(reports, |ticket| ticket.node);
         let me = self.shard.read().config().me.node;
         StreamProgress::deliver(by_node.remove(&me).unwrap_or_default(), &self.inboxes);
-        if by_node.is_empty() || self.hub.forward_progress(by_node).await {
+        if by_node.is_empty() || self.errands.forward_progress(by_node).await {
             return Ok(());
         }
         Err(Refusal::new(ErrorCode::NotReady, "the node of a stream does not answer"))

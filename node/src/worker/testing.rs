@@ -15,8 +15,9 @@ use tokio::sync::{mpsc, watch};
 
 use super::{InTransit, Worker, WorkerConfig};
 use crate::access::Access;
-use crate::backlogs::{Definitions, Hub};
+use crate::facts::Facts;
 use crate::threads::spawn;
+use crate::worker::Errands;
 
 pub(super) fn apply(state: &mut ClusterState, command: Command) -> Outcome {
     state.apply(LogIndex(state.applied().0 + 1), command)
@@ -60,7 +61,9 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Arc<Worker> {
         dialler: broky_control::Dialler::default(),
         cluster_time: Arc::default(),
         access: Arc::new(access),
-        hub: Hub::new(Definitions::default()).0,
+        facts: Facts::open(None),
+        allowances: Arc::default(),
+        errands: Errands::open().0,
     };
     crate::threads::enter_worker();
     let worker =

@@ -20,9 +20,12 @@ fn modules_of_group_import_only_lower_ones() {
 
 #[test]
 fn modules_of_shard_import_only_lower_ones() {
-    let docs = std::fs::read_to_string(root().join("node/shard/src/lib.rs")).unwrap();
-    let order = docs.lines().filter_map(|line| line.strip_prefix("//! | `")?.split('`').next());
-    assert_order("node/shard/src", order, Tests::Checked);
+    assert_documented_order("node/shard/src");
+}
+
+#[test]
+fn modules_of_node_import_only_lower_ones() {
+    assert_documented_order("node/src");
 }
 
 #[test]
@@ -40,6 +43,13 @@ fn imports_are_found_behind_super_and_in_nested_lists() {
 enum Tests {
     Checked,
     Exempt,
+}
+
+/// Takes the order from the table in a crate's `lib.rs`.
+fn assert_documented_order(folder: &str) {
+    let docs = std::fs::read_to_string(root().join(folder).join("lib.rs")).unwrap();
+    let order = docs.lines().filter_map(|line| line.strip_prefix("//! | `")?.split('`').next());
+    assert_order(folder, order, Tests::Checked);
 }
 
 /// Checks the modules of a crate's `src`, or of any folder below it. The folder's own `lib.rs` or `mod.rs` may name all of them.

@@ -14,7 +14,7 @@ use crate::worker::ToWorker;
 impl Admin {
     /// The logs of this node. `None` when a worker does not answer.
     pub(crate) async fn own_logs(&self) -> Option<Vec<HeldLog>> {
-        let logs = self.ask_workers(ToWorker::Logs).await?;
+        let logs = self.workers.ask_all(ToWorker::Logs).await?;
         Some(logs.iter().flatten().map(|log| HeldLog(log.vbucket.0, log.lineage.0, log.start.0, log.end.0)).collect())
     }
 

@@ -231,7 +231,7 @@ pub(crate) fn between(old: &ClusterMap, new: &ClusterMap) -> Vec<Event> {
 /// Publishes an event as a message.
 fn publish(admin: &Admin, event: &Event) {
     if admin.config.publishes_events
-        && let Some(inbox) = admin.inboxes.get().and_then(|inboxes| inboxes.first())
+        && let Some(inbox) = admin.workers.inboxes().first()
     {
         // The send fails only when the node stops. The event is not published then.
         let _ = inbox.send(ToWorker::Publish(event.to_push().encode_to_vec().into()));

@@ -1,37 +1,27 @@
 //! Lists the consumer groups of the cluster, changes them, and deletes them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use broky_group::{Deletion, First, GroupName, GroupReport, Starts, vbucket_of};
+use broky_group::{Deletion, First, GroupName, GroupReport, vbucket_of};
 use broky_proto::error::Refusal;
-use broky_proto::id::Offset;
 use broky_proto::v1::ConsumeResponse;
 use broky_ring::map::{Liveness, Node};
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use super::{ANSWER_WITHIN, Question, gather};
+use crate::admin::Admin;
 use crate::admin::json::{Groups, OnNode};
-use crate::admin::{Admin, ask};
+use crate::exchange::ask;
 use crate::helpers::words::shutting_down;
 use crate::worker::ToWorker;
-
-/// One node's answer to [`Question::Starts`].
-#[derive(Serialize, Deserialize, Debug)]
-pub(super) struct OwnStarts {
-    /// The first offset of each log, by the number of its vbucket.
-    offsets: BTreeMap<u16, u64>,
-    /// When the node's oldest message was stored, in Unix nanoseconds.
-    oldest_stored_at: Option<i64>,
-}
 
 impl Admin {
     /// The consumer groups that this node coordinates, sorted by name. If `is_running` is true, lists only running
     /// groups, and omits those that only have stored progress. `None` when a worker does not answer.
     pub(crate) async fn own_groups(&self, is_running: bool) -> Option<Vec<GroupReport>> {
-        let groups = self.ask_workers(|answer| ToWorker::Groups { is_running, answer }).await?;
+        let groups = self.workers.ask_all(|answer| ToWorker::Groups { is_running, answer }).await?;
         let mut groups: Vec<_> = groups.into_iter().flatten().collect();
         groups.sort_by(|one, other| one.name.cmp(&other.name));
         Some(groups)
@@ -60,7 +50,7 @@ impl Admin {
     /// Passes a change or a request for jobs to the node that coordinates its group. Returns the coordinator's response.
     pub(crate) async fn ask_group(&self, request: First) -> Result<ConsumeResponse, Refusal> {
         let (answer, answered) = oneshot::channel();
-        if let Some(inbox) = self.inboxes.get().and_then(|inboxes| inboxes.first()) {
+        if let Some(inbox) = self.workers.inboxes().first() {
             let _ = inbox.send(ToWorker::AskGroup { request: Box::new(request), answer });
         } else {
             return Err(Refusal::new(broky_proto::v1::ErrorCode::NotReady, "this node is in no cluster yet"));
@@ -69,33 +59,12 @@ impl Admin {
     }
 
     /// Asks one node, which may be this one. `None` when it does not answer.
-    pub(crate) async fn ask_node<T: DeserializeOwned>(&self, node: &Node, question: &Question) -> Option<T> {
+    async fn ask_node<T: DeserializeOwned>(&self, node: &Node, question: &Question) -> Option<T> {
         let answer = match node.name == self.name {
             true => self.report(question.clone()).await,
             false => self.ask_peer(&node.addresses.peer, question).await,
         };
         serde_json::from_slice(&answer?).ok()
-    }
-
-    /// Where the logs start at their leaders. `None` when a vbucket has no leader that answers.
-    pub(crate) async fn all_starts(self: &Arc<Self>) -> Option<Starts> {
-        let map = self.control.map().borrow().clone();
-        let answers: BTreeMap<_, _> = self.ask_all::<OwnStarts>(&Question::Starts).await.into_iter().collect();
-        let offsets = map.vbuckets().map(|(id, vbucket)| {
-            let own = answers.get(map.name_of(vbucket.leader?.node))?.as_ref()?;
-            Some((id, Offset(*own.offsets.get(&id.0)?)))
-        });
-        let oldest_stored_at = answers.values().filter_map(|own| own.as_ref()?.oldest_stored_at).min();
-        Some(Starts { offsets: offsets.collect::<Option<_>>()?, oldest_stored_at })
-    }
-
-    pub(super) async fn own_starts(&self) -> Option<OwnStarts> {
-        let oldest_stored_at = super::history_start(&self.ask_workers(ToWorker::Stats).await?);
-        let logs = self.ask_workers(ToWorker::Logs).await?;
-        Some(OwnStarts {
-            offsets: logs.iter().flatten().map(|log| (log.vbucket.0, log.start.0)).collect(),
-            oldest_stored_at,
-        })
     }
 
     /// Deletes a group that has no members, at the node that coordinates it.
@@ -113,7 +82,7 @@ impl Admin {
 
     /// Deletes a group that this node coordinates.
     pub(super) async fn delete_own_group(&self, group: GroupName) -> Deletion {
-        let inboxes = self.inboxes.get().map(Vec::as_slice).unwrap_or_default();
+        let inboxes = self.workers.inboxes();
         let map = self.control.map().borrow().clone();
         let sizes = map.vbucket_count().zip(map.shards());
         let shard = sizes.map(|(count, shards)| usize::from(vbucket_of(&group, count).0 % shards));

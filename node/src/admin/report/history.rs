@@ -9,7 +9,8 @@ use broky_control::rest;
 use broky_shard::ReaderId;
 
 use super::events::Kind;
-use crate::admin::{Admin, ask};
+use crate::admin::Admin;
+use crate::exchange::ask;
 use crate::worker::ToWorker;
 
 /// How often the node samples its message counters for the charts of the status page.
@@ -46,7 +47,7 @@ pub(crate) async fn keep_history(admin: Arc<Admin>) {
     loop {
         rest(EVERY).await;
         admin.announce_recovered().await;
-        let workers = admin.ask_workers(ToWorker::Counts).await;
+        let workers = admin.workers.ask_all(ToWorker::Counts).await;
         let Some(workers) = workers.filter(|workers| !workers.is_empty()) else { continue };
         admin.watch_shortages(&workers);
         let pushed = workers.iter().map(|it| it.shard.messages_of_clients()).sum();
@@ -64,7 +65,7 @@ impl Admin {
     /// subscriber's total of missed messages from the last call. This call updates the totals.
     async fn report_missed(&self, known: &mut Missed) {
         let mut missed = Vec::new();
-        for (worker, inbox) in self.inboxes.get().into_iter().flatten().enumerate() {
+        for (worker, inbox) in self.workers.inboxes().iter().enumerate() {
             let Some(readers) = ask(inbox, |answer| ToWorker::Readers(None, answer)).await else { return };
             let readers = readers.into_iter().filter(|reader| reader.missed_messages > 0 && reader.group().is_none());
             missed.extend(readers.map(|reader| ((worker, reader.id), reader)));

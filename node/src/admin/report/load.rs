@@ -29,7 +29,7 @@ impl Admin {
 
     pub(super) async fn own_load(&self, selection: Selection) -> Option<LoadReport> {
         let selection = Arc::new(selection);
-        let workers = self.ask_workers(|answer| ToWorker::Load(selection.clone(), answer)).await?;
+        let workers = self.workers.ask_all(|answer| ToWorker::Load(selection.clone(), answer)).await?;
         let mut report = LoadReport::sum(workers, selection.limit);
         report.connections.iter_mut().for_each(|connection| connection.node.clone_from(&self.name));
         Some(report)
@@ -49,6 +49,6 @@ impl Admin {
     }
 
     pub(super) async fn close_own_connection(&self, id: PublicId) -> Option<bool> {
-        Some(self.ask_workers(|answer| ToWorker::CloseConnection(id, answer)).await?.contains(&true))
+        Some(self.workers.ask_all(|answer| ToWorker::CloseConnection(id, answer)).await?.contains(&true))
     }
 }

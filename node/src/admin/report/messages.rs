@@ -9,8 +9,9 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::Question;
+use crate::admin::Admin;
 use crate::admin::json::Messages;
-use crate::admin::{Admin, ask};
+use crate::exchange::ask;
 use crate::worker::{FoundMessage, Search, ToWorker};
 
 /// An answer has at most this many messages.
@@ -70,7 +71,10 @@ impl Admin {
             limit: wanted.limit.min(FOUND_MAX),
             deadline: Instant::now() + SEARCH_WITHIN,
         };
-        let asked = self.inboxes.get()?.iter().map(|inbox| ask(inbox, |to| ToWorker::Search(search.clone(), to)));
+        if !self.workers.have_started() {
+            return None;
+        }
+        let asked = self.workers.inboxes().iter().map(|inbox| ask(inbox, |to| ToWorker::Search(search.clone(), to)));
         let mut all = Found::default();
         for searched in join_all(asked).await {
             let searched = searched?;

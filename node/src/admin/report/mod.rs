@@ -13,9 +13,7 @@ pub(crate) mod load;
 pub(crate) mod messages;
 pub(crate) mod mqtt;
 pub(crate) mod outlook;
-mod progress;
 mod recovery;
-mod responders;
 mod saving;
 mod shortages;
 
@@ -23,14 +21,13 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use broky_group::{GroupName, GroupOffsets, Round};
+use broky_group::GroupName;
 use broky_host::topology::leaders;
 use broky_mqtt::{Remedy, Selection};
-use broky_proto::id::{Member, Token, VBucketId};
+use broky_proto::id::{Token, VBucketId};
 use broky_ring::map::Node;
 use bytes::Bytes;
 pub(crate) use history::{History, keep_history};
-pub(crate) use recovery::keep_recording;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -42,11 +39,12 @@ use super::Admin;
 use super::json::{
     Explained, Latency, Log, MqttSessions, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Storage, Subscribers,
 };
+use crate::exchange::{encode, history_start};
 use crate::helpers::latency::Latencies;
-use crate::worker::{self, HeldLog, Lag, PublicId, ReaderReport, Sought, StreamProgress, ToWorker, WorkerStats};
+use crate::worker::{self, HeldLog, Lag, PublicId, ReaderReport, ToWorker, WorkerStats};
 
-/// A request to one node. Each variant asks for a report about that node, except `CloseConnection`, `DeleteGroup`,
-/// `EndMqttSessions`, `RememberRecovered` and `Round`.
+/// A request to one node. Each variant asks for a report about that node, except `CloseConnection`, `DeleteGroup`
+/// and `EndMqttSessions`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Question {
@@ -68,12 +66,6 @@ pub(crate) enum Question {
     EndMqttSessions(Selection, Remedy),
     /// Delete the group of this name, which the node coordinates.
     DeleteGroup(String),
-    /// Renew the allowances for the asking node's groups, and report the room for backlogs.
-    Round(Round),
-    /// The floors of groups for the pins that end at these offsets, and whether the groups must raise them at once.
-    Floors(GroupOffsets, bool),
-    /// The gates of the groups whose records the node leads.
-    StoredGates,
     /// The running recoveries of the node, and the finished ones that the cluster has not recorded.
     Recovery,
     /// A node of 0.6.0 knows of recent recoveries.
@@ -82,10 +74,6 @@ pub(crate) enum Question {
     Shortage,
     /// What a stop of the node would save, and its files with data that the cluster may lack.
     Saving,
-    /// Record the progress of the node's event streams.
-    Progress(Vec<StreamProgress>),
-    /// The first offsets of the node's logs.
-    Starts,
     /// The lineage and the offsets of the node's logs.
     Logs,
     /// The subscribers that get messages with this key and key_partition. Also the node's log offsets in the vbucket
@@ -93,8 +81,6 @@ pub(crate) enum Question {
     Key { key: Vec<u8>, key_partition: Vec<u8> },
     /// The newest messages of a pattern, in the vbuckets that the node leads.
     Messages(Wanted),
-    /// For how long a request has had no responder. The list has all processes that get this question.
-    Responders(Sought, Vec<Member>),
 }
 
 /// One node's answer to [`Question::Key`].
@@ -149,14 +135,6 @@ pub(crate) fn unix_seconds() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }
 
-/// The time from which the node has the messages of every key, in Unix nanoseconds.
-fn history_start(workers: &[WorkerStats]) -> Option<i64> {
-    // Quiet shards keep their old messages beside a flood, so the shard with the shortest history counts.
-    let evicting = workers.iter().filter(|worker| worker.shard.evicted_messages > 0);
-    let shortest = evicting.filter_map(|worker| worker.oldest_stored_at).max();
-    shortest.or_else(|| workers.iter().filter_map(|worker| worker.oldest_stored_at).min())
-}
-
 impl Admin {
     /// Answers a [`Question`] for this node, in JSON. `None` when a worker does not answer.
     pub(crate) async fn report(&self, question: Question) -> Option<Bytes> {
@@ -167,30 +145,21 @@ impl Admin {
             Question::CloseConnection(id) => encode(&self.close_own_connection(id).await?),
             Question::Groups => encode(&self.own_groups(false).await?),
             Question::MqttSessions => {
-                let workers = self.ask_workers(ToWorker::Stats).await?;
+                let workers = self.workers.ask_all(ToWorker::Stats).await?;
                 encode(&self.own_mqtt_sessions(&workers, Selection::default(), mqtt::SESSIONS_MAX).await?)
             }
             Question::FindMqttSessions(selection) => {
-                let workers = self.ask_workers(ToWorker::Stats).await?;
+                let workers = self.workers.ask_all(ToWorker::Stats).await?;
                 encode(&self.own_mqtt_sessions(&workers, selection, mqtt::SESSIONS_MAX).await?)
             }
             Question::EndMqttSessions(selection, remedy) => {
                 encode(&self.end_own_mqtt_sessions(selection, remedy).await?)
             }
             Question::DeleteGroup(name) => encode(&self.delete_own_group(GroupName::new(&name).ok()?).await),
-            Question::Round(round) => encode(&self.answer_round(round).await?),
-            Question::Floors(ends, is_urgent) => encode(&self.own_floors(ends, is_urgent).await?),
-            Question::StoredGates => encode(&self.ask_workers(ToWorker::StoredGates).await?),
-            Question::Responders(sought, asked) => encode(&self.time_without_responder(sought, &asked).await?),
             Question::Recovery => encode(&self.own_recovery().await?),
             Question::RememberRecovered(_) => encode(&self.remember_recovered()?),
             Question::Shortage => encode(&self.own_shortages().await?),
             Question::Saving => encode(&self.own_saving().await?),
-            Question::Progress(reports) => {
-                StreamProgress::deliver(reports, self.inboxes.get()?);
-                encode(&true)
-            }
-            Question::Starts => encode(&self.own_starts().await?),
             Question::Logs => encode(&self.own_logs().await?),
             Question::Messages(wanted) => encode(&self.own_messages(wanted).await?),
             Question::Key { key, key_partition } => {
@@ -203,7 +172,7 @@ impl Admin {
     }
 
     async fn own_overview(&self) -> Option<NodeOverview> {
-        let workers = self.ask_workers(ToWorker::Stats).await?;
+        let workers = self.workers.ask_all(ToWorker::Stats).await?;
         let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
         let lag = workers.iter().map(|worker| worker.lag).fold(Lag::default(), Lag::max);
         let mut slowest = if lag.messages_max > 0 { self.readers(None).await? } else { Vec::new() };
@@ -267,31 +236,17 @@ impl Admin {
     }
 
     async fn readers(&self, asked: Option<(Bytes, Bytes)>) -> Option<Vec<ReaderReport>> {
-        let readers = self.ask_workers(|answer| ToWorker::Readers(asked.clone(), answer)).await?;
+        let readers = self.workers.ask_all(|answer| ToWorker::Readers(asked.clone(), answer)).await?;
         Some(readers.into_iter().flatten().collect())
     }
 
     /// The start offset, end offset and high watermark of a vbucket's log on this node. The inner value is `None` when
     /// the node has no such log.
     async fn log_of(&self, vbucket: VBucketId) -> Option<Option<Log>> {
-        let logs = self.ask_workers(ToWorker::Logs).await?;
+        let logs = self.workers.ask_all(ToWorker::Logs).await?;
         let log = logs.iter().flatten().find(|log| log.vbucket == vbucket);
         let offsets = |log: &HeldLog| Log { start: log.start.0, end: log.end.0, committed: log.committed.0 };
         Some(log.map(offsets))
-    }
-
-    /// Registers the handler that answers each [`Question`] from another node.
-    pub(crate) fn answer_peers(self: &Arc<Self>) {
-        // The handler holds a weak reference to avoid a cycle: `self` owns the control plane, which owns the handler.
-        // With a strong reference, none of them would ever be dropped.
-        let admin = Arc::downgrade(self);
-        self.control.answer_reports(Box::new(move |question| {
-            let admin = admin.upgrade();
-            Box::pin(async move {
-                let question = serde_json::from_slice(&question).ok()?;
-                admin?.report(question).await
-            })
-        }));
     }
 
     async fn ask_peer(&self, address: &str, question: &Question) -> Option<Bytes> {
@@ -420,11 +375,6 @@ impl Admin {
         explained.set_groups(groups);
         Some(explained)
     }
-}
-
-/// Reports stay text until they get their type. For thousands of groups, a `serde_json::Value` takes ten times the memory.
-fn encode(document: &impl Serialize) -> Option<Bytes> {
-    serde_json::to_vec(document).ok().map(Bytes::from)
 }
 
 /// Merges the subscribers or groups in all `answers` into one list, and adds the node's name to each entry. Also returns

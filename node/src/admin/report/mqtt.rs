@@ -35,7 +35,7 @@ impl Admin {
         let mut own = MqttSessions { connections, persistent_sessions, ..MqttSessions::default() };
         if connections + persistent_sessions > 0 {
             let selection = Arc::new(selection);
-            let answers = self.ask_workers(|answer| ToWorker::MqttSessions(selection.clone(), max, answer)).await?;
+            let answers = self.workers.ask_all(|answer| ToWorker::MqttSessions(selection.clone(), max, answer)).await?;
             own.selected = answers.iter().map(|(count, _)| count).sum();
             let reports = answers.into_iter().flat_map(|(_, reports)| reports);
             own.add(reports.map(|report| OnNode { node: self.name.clone(), report }), max);
@@ -57,7 +57,8 @@ impl Admin {
 
     pub(super) async fn end_own_mqtt_sessions(&self, selection: Selection, remedy: Remedy) -> Option<usize> {
         let selection = Arc::new(selection);
-        let counts = self.ask_workers(|answer| ToWorker::EndMqttSessions(selection.clone(), remedy, answer)).await?;
+        let counts =
+            self.workers.ask_all(|answer| ToWorker::EndMqttSessions(selection.clone(), remedy, answer)).await?;
         Some(counts.into_iter().sum())
     }
 }

@@ -1,4 +1,4 @@
-//! Completes the cluster's [record of losses](broky_ring::loss), and reports from it.
+//! Reports from the cluster's [record of losses](broky_ring::loss).
 //!
 //! The vbuckets of one accident finish one by one. So a node waits until a pause, and then announces their sum as an event.
 //!
@@ -6,11 +6,10 @@
 //! other losses that this process has seen as unknown.
 
 use std::sync::{Arc, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use broky_control::{ClusterStatus, rest};
-use broky_proto::id::{MapVersion, VBucketId};
-use broky_ring::command::{BATCH_MAX, Command};
+use broky_control::ClusterStatus;
+use broky_proto::id::VBucketId;
 use broky_ring::level::Level;
 use broky_ring::lineage::{first_lineage, founding_time};
 use broky_ring::loss::{Kept, Loss};
@@ -22,17 +21,10 @@ use super::shortages::answering_processes;
 use super::{Question, outlook};
 use crate::admin::Admin;
 use crate::admin::json::Outlook;
-use crate::facts::shortages::QUEUE_LOST;
-use crate::worker::{Recovered, Recovery, ToWorker, now_unix_ns};
+use crate::worker::{Recovered, Recovery, ToWorker};
 
 /// `/status` waits this long for another node. A node that is silent for longer soon counts as dead.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-/// The pause after a proposal, so that the next one has the news of many vbuckets.
-const NOTE_PAUSE: Duration = Duration::from_millis(100);
-/// A stop waits this long for the record. Without a majority of the voters, it waits in vain.
-const RECORDED_WITHIN: Duration = Duration::from_secs(3);
-/// How often a node looks whether an hour of the report is over.
-const LOOK_EVERY: Duration = Duration::from_mins(1);
 
 /// The sums of this node's recoveries.
 #[derive(Default)]
@@ -51,92 +43,10 @@ impl Announcements {
     }
 }
 
-/// Measures the present hour of the report, from the moment at which this process has learned of it.
-#[derive(Default)]
-struct Hour(Option<(MapVersion, Instant)>);
-
-impl Hour {
-    /// Takes the hour that the record names. Returns the command that ends it, when it is over.
-    fn look(&mut self, now: Instant, hour: Option<MapVersion>) -> Option<Command> {
-        self.0 = hour.map(|hour| self.0.filter(|(known, _)| *known == hour).unwrap_or((hour, now)));
-        let (hour, since) = self.0?;
-        (now.duration_since(since) >= Duration::from_hours(1)).then_some(Command::AgeLosses { hour })
-    }
-}
-
-/// Adds this node's knowledge to the cluster's record of losses, and counts the hours of the report.
-pub(crate) async fn keep_recording(admin: Arc<Admin>) {
-    // Before the registration, the map can change by the replay of old log entries.
-    if admin.control.registered().await.is_err() {
-        return;
-    }
-    let mut maps = admin.control.map();
-    let mut map = maps.borrow().clone();
-    let mut hour = Hour::default();
-    loop {
-        let earlier = std::mem::replace(&mut map, maps.borrow_and_update().clone());
-        if earlier.level() < Level::LOSSES {
-            let both = map.vbuckets().zip(earlier.vbuckets());
-            for ((id, vbucket), _) in both.filter(|((_, now), (_, before))| now.lineage != before.lineage) {
-                admin.hub.losses.add(id, Loss::unknown(vbucket.lineage));
-            }
-        }
-        if let Some(command) = admin.next_note(&map).or_else(|| hour.look(Instant::now(), map.losses().hour())) {
-            // Only the map shows that a proposal is done, so the next round repeats a failed one.
-            let _ = admin.control.propose(command).await;
-            tokio::time::sleep(NOTE_PAUSE).await;
-            continue;
-        }
-        tokio::select! {
-            () = admin.hub.losses.news.notified() => {}
-            Ok(()) = maps.changed() => {}
-            () = rest(LOOK_EVERY) => {}
-        }
-    }
-}
-
 impl Admin {
-    /// Waits until the cluster's record has each loss that only this process knows. Call this before the process ends.
-    pub(crate) async fn until_losses_are_recorded(&self) {
-        let mut maps = self.control.map();
-        let recorded = async {
-            loop {
-                let map = maps.borrow_and_update().clone();
-                if self.next_note(&map).is_none() || maps.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
-        if tokio::time::timeout(RECORDED_WITHIN, recorded).await.is_err() {
-            tracing::warn!(
-                "the cluster has not recorded a loss that this node has seen: the status may lack its details"
-            );
-        }
-    }
-
-    /// The facts that this process knows, and the record lacks.
-    fn next_note(&self, map: &ClusterMap) -> Option<Command> {
-        // The calendar clock is aligned when the workers start.
-        if map.level() < Level::LOSSES || self.inboxes.get().is_none() {
-            return None;
-        }
-        let record = map.losses();
-        let mut vbuckets = self.hub.losses.unrecorded(record);
-        vbuckets.retain(|(id, loss)| map.vbucket(*id).is_some_and(|vbucket| loss.lineage <= vbucket.lineage));
-        vbuckets.truncate(BATCH_MAX);
-        let signs = self.hub.shortages.recent(Instant::now()).into_iter();
-        let groups: Vec<String> =
-            signs.filter(|it| it.cause == QUEUE_LOST && record.lacks_group(&it.name)).map(|it| it.name).collect();
-        let lacks_date = record.hour().is_some() && record.last_unix_s().is_none();
-        (lacks_date || !vbuckets.is_empty() || !groups.is_empty()).then(|| {
-            let unix_s = self.control.cluster_time().calendar_ns(now_unix_ns()) / 1_000_000_000;
-            Command::NoteLosses { vbuckets, groups, unix_s }
-        })
-    }
-
     /// Logs and publishes the recoveries that have finished. Call this every few seconds.
     pub(super) async fn announce_recovered(self: &Arc<Self>) {
-        let Some(workers) = self.ask_workers(ToWorker::Recovery).await else { return };
+        let Some(workers) = self.workers.ask_all(ToWorker::Recovery).await else { return };
         let sums = Recovery::sum(workers).finished;
         let news = self.journal.recoveries.lock().unwrap_or_else(PoisonError::into_inner).look(sums);
         let Some(Recovered { vbuckets, empty_vbuckets, messages, values, .. }) = news else { return };
@@ -154,15 +64,15 @@ impl Admin {
     /// process has no map, and the other node then asks again.
     pub(super) fn remember_recovered(&self) -> Option<bool> {
         let map = self.control.map().borrow().clone();
-        past_losses(&map).for_each(|(id, loss)| self.hub.losses.add(id, loss));
+        past_losses(&map).for_each(|(id, loss)| self.facts.losses.add(id, loss));
         map.vbucket_count().map(|_| true)
     }
 
     /// The running recoveries of this node, and the finished ones that the cluster has not recorded.
     pub(super) async fn own_recovery(&self) -> Option<Recovery> {
-        let running = Recovery::sum(self.ask_workers(ToWorker::Recovery).await?);
+        let running = Recovery::sum(self.workers.ask_all(ToWorker::Recovery).await?);
         let map = self.control.map().borrow().clone();
-        let known = self.hub.losses.unrecorded(map.losses()).into_iter().filter(|(_, it)| it.kept != Kept::Unknown);
+        let known = self.facts.losses.unrecorded(map.losses()).into_iter().filter(|(_, it)| it.kept != Kept::Unknown);
         Some(Recovery { finished: Recovered::of(known.map(|(_, loss)| loss)), ..running })
     }
 
@@ -176,7 +86,7 @@ impl Admin {
         );
         let map = self.control.map().borrow().clone();
         let mut recovery = Recovery::sum(answers.into_iter().filter_map(|(_, answer)| answer));
-        recovery.finished = finished(&map, self.hub.losses.unrecorded(map.losses()), &recovery);
+        recovery.finished = finished(&map, self.facts.losses.unrecorded(map.losses()), &recovery);
         let mut outlook = outlook::judge(&map, cluster, &recovery);
         outlook::add_tls_faults(&mut outlook, cluster);
         // The other states have their own words for missing copies. Nodes before 0.6.0 never answer.
@@ -235,13 +145,16 @@ fn date(unix_s: i64) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use std::num::NonZeroU16;
+    use std::time::Instant;
 
     use broky_proto::id::VBucketCount;
+    use broky_ring::command::Command;
     use broky_ring::lineage::dated_cluster_id;
     use broky_ring::member::{Copies, LogIndex};
     use broky_ring::state::ClusterState;
 
     use super::*;
+    use crate::exchange::Hour;
 
     const FOUNDED_UNIX_S: u64 = 1_800_000_000;
 

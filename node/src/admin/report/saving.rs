@@ -38,7 +38,7 @@ pub(super) struct NodeSaving {
 impl Admin {
     pub(super) async fn own_saving(&self) -> Option<NodeSaving> {
         let Some(directory) = self.config.data_dir.clone() else { return Some(NodeSaving::default()) };
-        let workers = self.ask_workers(ToWorker::Counts).await?;
+        let workers = self.workers.ask_all(ToWorker::Counts).await?;
         let size = (self.config.saves_on_stop && !workers.is_empty()).then(|| Size {
             core_bytes: workers.iter().map(|worker| worker.saved_size.core_bytes).sum(),
             history_bytes: workers.iter().map(|worker| worker.saved_size.history_bytes).sum(),

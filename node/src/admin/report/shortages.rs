@@ -109,7 +109,7 @@ impl Admin {
 
     pub(super) async fn own_shortages(&self) -> Option<NodeShortages> {
         let process = Some(self.control.me()?);
-        Some(NodeShortages { process, ..self.watch_shortages(&self.ask_workers(ToWorker::Counts).await?) })
+        Some(NodeShortages { process, ..self.watch_shortages(&self.workers.ask_all(ToWorker::Counts).await?) })
     }
 
     /// Call this every few seconds, because a shortage is dated by the call that first sees its counter grow.
@@ -133,13 +133,13 @@ impl Admin {
         ] {
             if watch.causes.entry(cause).or_default().update(total) > 0 {
                 let follower = matches!(cause, Cause::Values | Cause::Groups).then(|| self.full_follower(workers));
-                self.hub.shortages.note_for(cause, &follower.flatten().unwrap_or_default(), None);
+                self.facts.shortages.note_for(cause, &follower.flatten().unwrap_or_default(), None);
             }
         }
         for quota in self.config.access.quotas().iter().filter(|quota| quota.take_rejection()) {
-            self.hub.shortages.note_for(Cause::UserValues, &quota.name, None);
+            self.facts.shortages.note_for(Cause::UserValues, &quota.name, None);
         }
-        NodeShortages { signs: self.hub.shortages.recent(Instant::now()), evicted_after_seconds, process: None }
+        NodeShortages { signs: self.facts.shortages.recent(Instant::now()), evicted_after_seconds, process: None }
     }
 
     /// Names a follower for whose room this node rejects writes.

@@ -30,8 +30,7 @@ use tokio::sync::{Notify, watch};
 
 pub(crate) use self::intake::{Intake, Passes};
 use self::marks::{Marks, unused_floor_bytes};
-use crate::backlogs::Hub;
-use crate::facts::shortages::Cause;
+use crate::facts::shortages::{Cause, Shortages};
 use crate::memory::clients::ClientMemory;
 use crate::memory::limits::{MemoryLimit, process_limit_bytes};
 use crate::platform::anonymous_bytes;
@@ -83,7 +82,7 @@ pub(crate) struct Guard {
     threads: usize,
     budget: Budget,
     clients: Arc<ClientMemory>,
-    hub: Arc<Hub>,
+    shortages: Arc<Shortages>,
     /// The traffic that may pass before the next measurement.
     allowed_bytes: AtomicUsize,
     /// The sum of all reservations.
@@ -124,7 +123,7 @@ impl Reservation {
         }
         latest.rejected = (bytes, Instant::now());
         guard.measure(&mut latest);
-        guard.hub.shortages.note(Cause::ProcessMemory);
+        guard.shortages.note(Cause::ProcessMemory);
         let reason = format!("this request needs {} MiB when it is decoded, and the node lacks them now", bytes >> 20);
         Err(Refusal::new(ErrorCode::Overloaded, reason))
     }
@@ -186,7 +185,13 @@ pub(crate) async fn keep_releasing() {
 
 impl Guard {
     /// Begins to guard this process. Call this on the control thread. Does nothing on a system that does not report its memory.
-    pub(crate) fn install(release: fn(), threads: usize, budget: Budget, clients: Arc<ClientMemory>, hub: Arc<Hub>) {
+    pub(crate) fn install(
+        release: fn(),
+        threads: usize,
+        budget: Budget,
+        clients: Arc<ClientMemory>,
+        shortages: Arc<Shortages>,
+    ) {
         let Some(system) = MemoryLimit::current().filter(|_| anonymous_bytes().is_some()) else { return };
         let now = Instant::now();
         let latest = Mutex::new(Latest {
@@ -206,7 +211,7 @@ impl Guard {
             threads,
             budget,
             clients,
-            hub,
+            shortages,
             allowed_bytes,
             reserved_bytes,
             latest,
@@ -310,7 +315,7 @@ impl Guard {
         let pressure = marks.pressure(promised_bytes);
         PRESSURE.store(pressure as u8, Relaxed);
         if pressure != Pressure::None {
-            self.hub.shortages.note(Cause::ProcessMemory);
+            self.shortages.note(Cause::ProcessMemory);
         }
         self.allowed_bytes.store(marks.traffic_bytes(promised_bytes), Relaxed);
         latest.measured_at = Instant::now();

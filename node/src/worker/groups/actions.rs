@@ -12,9 +12,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::Driver;
 use super::call::ResponseSender;
-use crate::backlogs::Errand;
 use crate::facts::shortages::Cause;
 use crate::threads::{OwnedTask, spawn};
+use crate::worker::Errand;
 use crate::worker::Worker;
 use crate::worker::records::{self, Owner, Polls};
 
@@ -98,8 +98,8 @@ impl Driver {
             Action::AskStarts(id) => drop(spawn(self.clone().ask_starts(id))),
             Action::AskEnds(id, vbuckets) => drop(spawn(self.clone().ask_ends(id, vbuckets))),
             Action::Claim(group, bytes) => self.0.act_quickly(|shard, _| shard.claim(group.as_str(), bytes)),
-            Action::RequestRound => self.0.hub.request_round(),
-            Action::SaveDefinition(name) => self.0.hub.definitions.note_changed(&name),
+            Action::RequestRound => self.0.allowances.request_round(),
+            Action::SaveDefinition(name) => self.0.facts.definitions.note_changed(&name),
             Action::Note(name, note) => self.report_note(name, note),
         }
     }
@@ -113,7 +113,7 @@ impl Driver {
 
     async fn ask_starts(self, id: CallId) {
         let (answer, answered) = oneshot::channel();
-        self.0.hub.send(Errand::Starts(answer));
+        self.0.errands.send(Errand::Starts(answer));
         let starts = answered.await.ok().flatten();
         self.tell(|coordinator, host, out| coordinator.handle_starts(host, id, starts, out));
     }
@@ -124,19 +124,19 @@ impl Driver {
     }
 
     fn report_note(&self, name: GroupName, note: Note) {
-        let note_shortage = |cause, cure| self.0.hub.shortages.note_for(cause, name.as_str(), cure);
+        let note_shortage = |cause, cure| self.0.facts.shortages.note_for(cause, name.as_str(), cure);
         match note {
             Note::Updated => tracing::debug!(group = %name, "a group was updated"),
             Note::Sought => tracing::debug!(group = %name, "a group has a new position"),
             Note::PositionLost => {
                 tracing::warn!(group = %name, "a group has lost its position and its backlog, and starts with the oldest messages");
                 note_shortage(Cause::QueueLost, None);
-                self.0.hub.losses.news.notify_one();
+                self.0.facts.losses.news.notify_one();
             }
             Note::MayBeLost => {
                 tracing::warn!(group = %name, "a group is created after a loss of all copies: any earlier jobs of it are lost");
                 note_shortage(Cause::QueueLost, None);
-                self.0.hub.losses.news.notify_one();
+                self.0.facts.losses.news.notify_one();
             }
             Note::ReadsAgain(refusal) => {
                 tracing::info!(group = %name, %refusal, "a group reads again from its position")

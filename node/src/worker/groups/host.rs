@@ -7,7 +7,8 @@ use broky_host::shard_view::MappedShard;
 use broky_proto::id::VBucketId;
 use broky_records::ShardView;
 
-use crate::backlogs::Hub;
+use crate::allowances::Allowances;
+use crate::facts::Facts;
 use crate::worker::now_unix_ns;
 use crate::worker::peer::peers::Peers;
 use crate::worker::service::Service;
@@ -16,7 +17,8 @@ pub(super) struct WorkerHost<'a> {
     pub(super) shard: &'a MappedShard<'a>,
     pub(super) peers: &'a Peers,
     pub(super) cluster_time: &'a ClusterTime,
-    pub(super) hub: &'a Hub,
+    pub(super) facts: &'a Facts,
+    pub(super) allowances: &'a Allowances,
     pub(super) service: &'a Service,
 }
 
@@ -33,7 +35,7 @@ impl Host for WorkerHost<'_> {
     }
 
     fn zones(&self) -> Zones {
-        Zones::new(self.hub.zones.clone())
+        Zones::new(self.facts.zones.clone())
     }
 
     fn shard(&self) -> &dyn ShardView {
@@ -55,20 +57,24 @@ impl Host for WorkerHost<'_> {
     fn lost_groups(&self) -> Vec<GroupName> {
         // A worker without a shard can start no group, and its search would keep the other workers from the definitions.
         let config = self.shard.0.config();
-        if config.shard.0 < config.shards { self.hub.definitions.all_lost(self.shard.1, config.me) } else { Vec::new() }
+        if config.shard.0 < config.shards {
+            self.facts.definitions.all_lost(self.shard.1, config.me)
+        } else {
+            Vec::new()
+        }
     }
 
     fn lost_options(&self, group: &GroupName) -> Option<Options> {
-        self.hub.definitions.lost(group, self.shard.1, self.shard.0.config().me)
+        self.facts.definitions.lost(group, self.shard.1, self.shard.0.config().me)
     }
 
     fn may_have_lost(&self, group: &GroupName) -> bool {
         let vbucket = vbucket_of(group, self.shard.vbuckets());
-        let emptied_in = self.hub.losses.emptied_in(self.shard.1.losses(), vbucket);
-        emptied_in.is_some_and(|lineage| !self.hub.definitions.has_followed(vbucket, lineage))
+        let emptied_in = self.facts.losses.emptied_in(self.shard.1.losses(), vbucket);
+        emptied_in.is_some_and(|lineage| !self.facts.definitions.has_followed(vbucket, lineage))
     }
 
     fn change_demands(&mut self, change: &mut dyn FnMut(&mut Demands)) {
-        change(&mut self.hub.demands());
+        change(&mut self.allowances.demands());
     }
 }

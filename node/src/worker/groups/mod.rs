@@ -181,7 +181,8 @@ impl Driver {
                 shard,
                 peers,
                 cluster_time: &self.0.cluster_time,
-                hub: &self.0.hub,
+                facts: &self.0.facts,
+                allowances: &self.0.allowances,
                 service: &self.0.clients.service,
             };
             input(&mut groups.coordinator.borrow_mut(), &mut host, &mut out)

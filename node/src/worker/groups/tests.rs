@@ -103,14 +103,14 @@ async fn deletion_removes_all_records_of_a_group_without_members() {
 async fn first_join_waits_until_each_living_node_has_the_gate() {
     with_driver(async |_, driver| {
         let me = driver.0.shard.read().config().me;
-        driver.0.hub.demands().set_living(&[me]);
+        driver.0.allowances.demands().set_living(&[me]);
         let answering = async {
-            while !driver.0.hub.demands().lacks_gate(me) {
+            while !driver.0.allowances.demands().lacks_gate(me) {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             assert_eq!(driver.clone().report(true).await[0].members.len(), 0);
-            let (round, _) = driver.0.hub.demands().round(Timestamp::default(), 1);
-            driver.0.hub.demands().note_answered(me, round.number());
+            let (round, _) = driver.0.allowances.demands().round(Timestamp::default(), 1);
+            driver.0.allowances.demands().note_answered(me, round.number());
         };
         tokio::join!(Member::join(&driver, join()), answering).0.unwrap();
     })

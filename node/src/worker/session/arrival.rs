@@ -59,7 +59,7 @@ impl Arrival {
         let fits = self.worker.clients.incomplete.resize(self.buffered, now);
         self.buffered = now;
         if grows && !fits && now > SMALL_BYTES_MAX {
-            self.worker.hub.shortages.note(Cause::Overload);
+            self.worker.facts.shortages.note(Cause::Overload);
             return Err(Refusal::new(ErrorCode::Overloaded, "too many messages are arriving at once"));
         }
         Ok(())

@@ -134,7 +134,7 @@ impl Session {
         };
         let sought = Sought { key: key.into(), key_partition: key_partition.into(), in_records: false, groups_only };
         let is_here = self.worker.time_without_responder(&sought) <= begun.elapsed();
-        Ok(!is_here && self.worker.hub.lacks_responders(sought, begun).await)
+        Ok(!is_here && self.worker.errands.lacks_responders(sought, begun).await)
     }
 
     /// Checks the permission for the group, and adds the user's rights for the coordinator.

@@ -57,7 +57,7 @@ impl Worker {
         if bytes <= SMALL_BYTES_MAX || self.clients.incomplete.may_read() {
             return Ok(());
         }
-        self.hub.shortages.note(Cause::Overload);
+        self.facts.shortages.note(Cause::Overload);
         Err(Refusal::new(ErrorCode::Overloaded, "too many large requests are in progress at once"))
     }
 }

@@ -12,8 +12,7 @@ use broky_host::group::holds_copy;
 use broky_proto::id::Member;
 use tokio::sync::mpsc;
 
-use crate::admin::Admin;
-use crate::admin::report::Question;
+use super::{Exchange, Question};
 use crate::helpers::task::{AbortOnDrop, spawn};
 use crate::worker::ToWorker;
 
@@ -27,22 +26,21 @@ const RENEWAL: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// Keeps one task for each living node, and reports the smallest memory of these nodes. Never returns.
-pub(super) async fn keep_exchanging(admin: &Arc<Admin>) {
-    // The wait cannot fail, because the hub has the sender.
-    let _ = admin.hub.is_wanted.subscribe().wait_for(|is_wanted| *is_wanted).await;
+pub(super) async fn keep_exchanging(exchange: &Arc<Exchange>) {
+    exchange.allowances.until_first_round().await;
     // Each task passes on the memory in the first answer of its member.
     let (answered, mut answers) = mpsc::unbounded_channel();
-    let mut maps = admin.control.map();
+    let mut maps = exchange.control.map();
     let mut tasks = BTreeMap::<Member, (AbortOnDrop, Option<usize>)>::new();
     loop {
         let map = maps.borrow_and_update().clone();
         tasks.retain(|member, _| map.is_alive(*member));
-        for member in admin.hub.note_living(&map) {
-            let start = || (AbortOnDrop(spawn(exchange(admin.clone(), member, answered.clone()))), None);
+        for member in exchange.note_living(&map) {
+            let start = || (AbortOnDrop(spawn(send_rounds(exchange.clone(), member, answered.clone()))), None);
             tasks.entry(member).or_insert_with(start);
         }
         let smallest = tasks.values().filter_map(|(_, memory_bytes)| *memory_bytes).min();
-        if let Some((bytes, inbox)) = smallest.zip(admin.inboxes.get().and_then(|all| all.first())) {
+        if let Some((bytes, inbox)) = smallest.zip(exchange.workers.inboxes().first()) {
             // The send fails only when the node stops.
             let _ = inbox.send(ToWorker::SmallestMemory(bytes));
         }
@@ -58,45 +56,47 @@ pub(super) async fn keep_exchanging(admin: &Arc<Admin>) {
 }
 
 /// Sends rounds to one process.
-async fn exchange(admin: Arc<Admin>, member: Member, answered: mpsc::UnboundedSender<(Member, usize)>) {
-    let (mut wanted, mut answered, mut pause) = (admin.hub.is_wanted.subscribe(), Some(answered), PAUSE);
+async fn send_rounds(exchange: Arc<Exchange>, member: Member, answered: mpsc::UnboundedSender<(Member, usize)>) {
+    let (mut wanted, mut answered, mut pause) = (exchange.allowances.round_requests(), Some(answered), PAUSE);
     let mut sent = Sent::default();
     loop {
         wanted.mark_unchanged();
-        if answered.is_none() && admin.hub.demands().is_empty() {
+        if answered.is_none() && exchange.allowances.demands().is_empty() {
             let _ = wanted.changed().await;
             continue;
         }
         let begun = Instant::now();
-        let map = admin.control.map().borrow().clone();
+        let map = exchange.map();
         let nodes = map.nodes().filter(|(node, _)| map.alive(*node).is_some()).count();
-        let (mut round, has_debt) = admin.hub.demands().round(admin.hub.now(), nodes);
-        if let Some(me) = admin.control.me() {
+        let (mut round, has_debt) = exchange.allowances.demands().round(exchange.now(), nodes);
+        if let Some(me) = exchange.control.me() {
             sent.shorten(me.incarnation, &mut round);
         }
         let Some(node) = map.node(member.node) else { return };
         let number = round.number();
-        let Some(answer) = admin.ask_node(node, &Question::Round(round)).await else {
+        let Some(answer) = exchange.ask(node, &Question::Round(round)).await else {
             pause = (pause * 2).min(RETRY_MAX);
             tokio::time::sleep(pause).await;
             continue;
         };
         sent.handle_answer(&answer);
-        admin.hub.demands().note_answered(member, number);
-        admin.hub.demands().handle_answer(member.node, &answer, |vbucket, node| holds_copy(&map, vbucket, node));
+        exchange.allowances.demands().note_answered(member, number);
+        exchange
+            .allowances
+            .demands()
+            .handle_answer(member.node, &answer, |vbucket, node| holds_copy(&map, vbucket, node));
         if let Some(answered) = answered.take() {
             // The send fails only when the node stops.
             let _ = answered.send((member, answer.room.memory_bytes));
         }
         pause = PAUSE;
-        let _ = tokio::time::timeout(PAUSE, await_new_gate(&admin, member, begun.elapsed())).await;
+        let _ = tokio::time::timeout(PAUSE, await_new_gate(&exchange, member, begun.elapsed())).await;
         let _ = tokio::time::timeout(if has_debt { DEBT_PAUSE } else { RENEWAL }, wanted.changed()).await;
     }
 }
 
 /// Waits until a process lacks a gate, but at least as long as the latest round `took`. So rounds leave the thread half of its time.
-async fn await_new_gate(admin: &Admin, member: Member, took: Duration) {
+async fn await_new_gate(exchange: &Exchange, member: Member, took: Duration) {
     tokio::time::sleep(took).await;
-    // The wait cannot fail, because the hub has the sender.
-    let _ = admin.hub.is_wanted.subscribe().wait_for(|_| admin.hub.demands().lacks_gate(member)).await;
+    let _ = exchange.allowances.round_requests().wait_for(|_| exchange.allowances.demands().lacks_gate(member)).await;
 }

@@ -6,19 +6,19 @@ use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use broky_control::Control;
 use broky_group::{Catalog, Definition, GroupName, Options, RecordsVBucket, Roster, vbucket_of};
 use broky_proto::id::{ClusterId, Lineage, Member, VBucketId};
+use broky_proto::time::Timestamp;
 use broky_ring::map::ClusterMap;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::lock;
-use crate::admin::Admin;
-use crate::worker::ToWorker;
+use crate::helpers::task::lock;
 
 const FILE: &str = "groups.json";
 const VERSION: u32 = 1;
@@ -59,7 +59,7 @@ struct Entry {
 
 impl Definitions {
     /// Reads the file in a data directory. A damaged file causes a warning, because the node can run without it.
-    pub(crate) fn open(data_dir: Option<&Path>) -> Self {
+    pub(super) fn open(data_dir: Option<&Path>) -> Self {
         let Some(file) = data_dir.map(|directory| directory.join(FILE)) else { return Self::default() };
         let (known, followed) = match std::fs::read(&file).and_then(|bytes| decode(&bytes)) {
             Ok(contents) => contents,
@@ -98,8 +98,14 @@ impl Definitions {
 }
 
 /// Writes the file whenever the definitions have changed. Never returns, unless the node has no data directory.
-pub(super) async fn keep_writing(admin: &Admin) {
-    let Definitions { file: Some(file), catalog, changed } = &admin.hub.definitions else { return };
+///
+/// `ask_workers` returns the definitions at each worker, or `None` when one is silent.
+pub(crate) async fn keep_writing<F>(definitions: &Definitions, control: &Control, ask_workers: impl Fn() -> F)
+where
+    F: Future<Output = Option<Vec<Vec<(GroupName, Lineage, Options)>>>>,
+{
+    let Definitions { file: Some(file), catalog, changed } = definitions else { return };
+    let started = Instant::now();
     let contents = |catalog: &Catalog| (catalog.known().clone(), catalog.followed().clone());
     let mut written = contents(&lock(catalog));
     let mut has_failed = false;
@@ -107,16 +113,18 @@ pub(super) async fn keep_writing(admin: &Admin) {
         let extra = PERIOD_PER_GROUP * u32::try_from(written.0.len()).unwrap_or(u32::MAX);
         tokio::time::sleep(extra / 10).await;
         let _ = tokio::time::timeout(PERIOD + extra, changed.notified()).await;
-        let Some(held) = admin.ask_workers(ToWorker::Definitions).await.filter(|held| !held.is_empty()) else {
+        let Some(held) = ask_workers().await.filter(|held| !held.is_empty()) else {
             continue;
         };
-        let map = admin.control.map().borrow().clone();
-        let Some(me) = admin.control.me() else { continue };
+        let map = control.map().borrow().clone();
+        let Some(me) = control.me() else { continue };
         let current = {
             let definition = |(name, lineage, options)| (name, Definition { options, cluster: map.cluster(), lineage });
             let held = held.into_iter().flatten().map(definition).collect();
             let mut catalog = lock(catalog);
-            catalog.handle_held(admin.hub.now(), held, |name| records_vbucket(&map, me, name));
+            catalog.handle_held(Timestamp::default().plus(started.elapsed()), held, |name| {
+                records_vbucket(&map, me, name)
+            });
             let replicas = map.vbuckets().filter(|(_, vbucket)| vbucket.replicas.contains(&me.node));
             catalog.handle_replicas(replicas.map(|(id, it)| (id, it.isr.contains(&me).then_some(it.lineage))));
             contents(&catalog)
