@@ -34,6 +34,8 @@ impl Level {
     /// 0.8.0: retries have one kind of identity, and replicas keep the messages that a rejecting group has not read.
     /// Resume tokens of `PubSub` have patterns.
     pub const KEEPING: Self = Self(11);
+    /// 0.7.0: the oldest release that can run beside this program. Code asks for a lower level only to read stored data.
+    pub const OLDEST: Self = Self(10);
     /// The level of this program.
     pub const CURRENT: Self = Self::KEEPING;
 }

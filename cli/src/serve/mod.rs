@@ -161,7 +161,7 @@ fn code_of_end(end: &End) -> u8 {
     match end {
         End::Replaced { .. } | End::Forgotten { .. } | End::Retired { .. } | End::Refused(_) => NOT_PERMITTED,
         End::Storage(_) => IO_ERROR,
-        End::OtherCluster { .. } => CONFIG,
+        End::OtherCluster { .. } | End::OlderNode { .. } => CONFIG,
         // A restart helps, because the node then registers again.
         End::Lost { .. } | End::Abandoned => FAILED,
     }

@@ -221,7 +221,8 @@ impl World {
             | End::Lost { .. }
             | End::Storage(_)
             | End::Retired { .. }
-            | End::OtherCluster { .. } => false,
+            | End::OtherCluster { .. }
+            | End::OlderNode { .. } => false,
         }
     }
 

@@ -126,6 +126,7 @@ impl World {
             name,
             cluster_name: if self.shape.has_names { format!("{deployment:?}") } else { String::new() },
             level: Level::CURRENT,
+            oldest_level: Level::OLDEST,
             addresses: Addresses { peer, ..Addresses::default() },
             zone: Zone::default(),
             join: Vec::new(),

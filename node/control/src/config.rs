@@ -22,6 +22,8 @@ pub struct ControlConfig {
     pub cluster_name: String,
     /// The feature level that this process reports. Only a simulation differs from [`Level::CURRENT`].
     pub level: Level,
+    /// The lowest level of a process that can be in one cluster with this one. Only a test differs from [`Level::OLDEST`].
+    pub oldest_level: Level,
     /// The addresses that this node publishes.
     pub addresses: Addresses,
     /// The node's failure domain, for example its rack.
@@ -63,5 +65,10 @@ impl ControlConfig {
     /// Whether the `--cluster` of both processes allows them to be in one cluster.
     pub(crate) fn matches_name(&self, other: &pb::Process) -> bool {
         self.cluster_name.is_empty() || other.cluster_name.is_empty() || self.cluster_name == other.cluster_name
+    }
+
+    /// Whether the release of `other` cannot run beside this one.
+    pub(crate) fn is_too_old(&self, other: &pb::Process) -> bool {
+        Level(other.level) < self.oldest_level
     }
 }

@@ -74,6 +74,18 @@ pub enum End {
         /// The address of `--join` at which the other cluster has answered.
         address: String,
     },
+    /// A node of this process's cluster, or a founder of it, has a release that cannot run beside this one. This process has not
+    /// registered, and its data directory keeps its data.
+    #[error(
+        "node {name} at {address} is older than 0.7.0: upgrade all nodes to 0.7.0 first, this one too. Or stop all nodes \
+         before you start this release, which keeps their messages only if they run with --save-on-stop"
+    )]
+    OlderNode {
+        /// The name of the older node.
+        name: String,
+        /// The address at which it has answered.
+        address: String,
+    },
 }
 
 impl End {
@@ -88,9 +100,12 @@ impl End {
     fn is_for_good(&self) -> bool {
         match self {
             Self::Replaced { .. } | Self::Forgotten { .. } | Self::Retired { .. } => true,
-            Self::Lost { .. } | Self::Abandoned | Self::Refused(_) | Self::Storage(_) | Self::OtherCluster { .. } => {
-                false
-            }
+            Self::Lost { .. }
+            | Self::Abandoned
+            | Self::Refused(_)
+            | Self::Storage(_)
+            | Self::OtherCluster { .. }
+            | Self::OlderNode { .. } => false,
         }
     }
 }

@@ -153,8 +153,9 @@ impl Control for Server {
         let request = request.into_inner();
         let from = member(&request.me.unwrap_or_default());
         let map = self.parts.node.map();
-        // An older release does not name its generation.
-        let is_stranger = generation_id(&request.generation).is_some_and(|id| id != map.ancestry().id());
+        // An older process may have been paused while the level rose. It stays fenced.
+        let is_too_old = Level(request.level) < self.parts.config.oldest_level;
+        let is_stranger = is_too_old || generation_id(&request.generation) != Some(map.ancestry().id());
         let standing = match standing(&map, from) {
             _ if is_stranger => pb::Standing::NotLeader,
             pb::Standing::Ok if !self.parts.groups.joined().is_some_and(|group| group.is_leader()) => {

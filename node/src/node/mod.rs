@@ -279,6 +279,7 @@ fn control_config(
         name: config.name.clone(),
         cluster_name: config.cluster_name.clone(),
         level: Level::CURRENT,
+        oldest_level: Level::OLDEST,
         addresses,
         zone: Zone(config.zone.clone()),
         join: config.join.clone(),

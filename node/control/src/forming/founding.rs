@@ -75,6 +75,8 @@ enum Refusal {
     Led,
     #[error("knows more than the founder")]
     Newer,
+    #[error("its release cannot run beside one before 0.7.0: start all nodes with the same release")]
+    OlderFounder,
     #[error("malformed")]
     Malformed,
     #[error("{0}")]
@@ -169,6 +171,9 @@ impl Forming {
             return pb::PromiseResponse::default();
         }
         let founder = request.founder.clone().unwrap_or_default();
+        if self.config.is_too_old(&founder) {
+            return pb::PromiseResponse { reason: Refusal::OlderFounder.to_string(), ..Default::default() };
+        }
         // A founder that its voters cannot reach would lead a cluster in which no other node can register.
         if request.previous.is_empty()
             && let Err(error) = self.peers.try_introduce(&founder.address).await

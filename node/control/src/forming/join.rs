@@ -43,7 +43,11 @@ const ADDRESSES_MAX: usize = 64;
 /// Keeps this process registered in a cluster, until it has to end.
 pub(crate) async fn keep_registered(forming: Arc<Forming>) {
     forming.check_directory().await;
-    while !forming.node.has_ended() {
+    loop {
+        forming.raise_low_level().await;
+        if forming.node.has_ended() {
+            return;
+        }
         forming.leave_former_group().await;
         let is_settled = forming.groups.joined().is_some_and(|group| group.has_registered(forming.node.me()));
         match (forming.groups.joined(), forming.node.generation()) {
@@ -126,6 +130,9 @@ impl Forming {
     /// Asks the node at `address` to register this process in a generation. When that node names the raft leader, asks the
     /// leader.
     pub(super) async fn join_at(self: &Arc<Self>, address: &str, generation: GroupId) {
+        if !self.is_level_high_enough(address, generation).await {
+            return;
+        }
         let Some(raft) = self.raft_id_for(generation) else {
             return self.node.end(End::Storage("no randomness".to_owned()));
         };
@@ -273,6 +280,11 @@ impl Forming {
                 waiting::other_name(&self.config.addresses.peer, &self.config.cluster_name),
             );
         }
+        let level = self.node.map().level();
+        // No raft leader is needed for this verdict. Below the oldest level, the cluster may still belong to the older release.
+        if self.config.is_too_old(process) && level >= self.config.oldest_level {
+            return because(pb::Joining::Refused, too_old(process, level));
+        }
         self.peers.locate(process);
         self.peers.known().meet(process.clone());
         let is_wanted = |group: &Arc<RaftGroup>| request.group.is_empty() || *request.group == group.id.0;
@@ -287,6 +299,10 @@ impl Forming {
                 },
                 None => answer(pb::Joining::Later),
             };
+        }
+        // The raft leader first raises the level: see `oldest`.
+        if level < self.config.oldest_level {
+            return answer(pb::Joining::Later);
         }
         if let Some(reason) = self.irreplaceable_namesake(&group, &command).await {
             return because(pb::Joining::Refused, reason);
@@ -314,11 +330,7 @@ impl Forming {
                 because(pb::Joining::Replaced, current.to_string())
             }
             Ok(Admission::Refused(refusal)) => because(pb::Joining::Refused, refusal.to_string()),
-            Ok(Admission::TooOld(level)) => {
-                let reason =
-                    format!("its release is too old: the cluster has the feature level {level}. Upgrade this node");
-                because(pb::Joining::Refused, reason)
-            }
+            Ok(Admission::TooOld(needed)) => because(pb::Joining::Refused, too_old(process, needed)),
             Ok(Admission::Later(reason)) => because(pb::Joining::Later, reason),
             Err(_) => answer(pb::Joining::Later),
         }
@@ -346,7 +358,7 @@ impl Forming {
     /// round would otherwise keep the newer features from all clients.
     async fn raise_first_level(&self, group: &RaftGroup) {
         let registered = group.replicated.with(|machine| machine.peers().len());
-        if self.node.map().level() > Level(0) || registered != group.members().len() {
+        if self.node.map().level() > self.config.oldest_level || registered != group.members().len() {
             return;
         }
         let common = |map: &ClusterMap| {
@@ -357,6 +369,14 @@ impl Forming {
         // The steward repeats a failed proposal.
         let _ = group.raise(common).await;
     }
+}
+
+fn too_old(process: &pb::Process, needed: Level) -> String {
+    format!(
+        "its release is too old: it has the feature level {}, and the cluster has {needed}. Start it with the release of the \
+         other nodes, and the same data directory",
+        process.level
+    )
 }
 
 /// The reason why a registration may not yet replace the living process of its name: that would cost a last copy, or could cost

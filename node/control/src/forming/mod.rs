@@ -3,6 +3,7 @@
 //! - [`seek`]: a process without a cluster looks for one, or founds one.
 //! - [`directory`]: a process with a control log checks that `--join` means the same cluster.
 //! - [`join`] and [`rejoin`]: a process registers in its generation.
+//! - [`oldest`]: no process serves together with a release that is too old.
 //! - [`watch`]: a process without a raft leader finds the later generation, or founds it. Any process looks for a [`split`].
 //! - [`choice`]: an operator keeps one side of a split.
 //! - [`founding`]: the promises that precede a raft group.
@@ -13,6 +14,7 @@ mod directory;
 mod founding;
 pub(crate) mod join;
 mod meet;
+mod oldest;
 mod rejoin;
 pub(crate) mod resolve;
 mod rivals;
@@ -27,6 +29,7 @@ use std::sync::{Arc, Mutex};
 
 use broky_ring::state::UsedNumbers;
 
+use self::oldest::OlderReleases;
 use self::rivals::Rivals;
 use self::seek::Search;
 use self::split::Split;
@@ -51,6 +54,7 @@ pub(crate) struct Forming {
     succession: Succession,
     split: Split,
     rivals: Mutex<Rivals>,
+    older_releases: OlderReleases,
     /// The highest numbers of the sides that an operator has given up in favour of this one.
     abandoned: Mutex<UsedNumbers>,
     /// The raft id of this process's next raft instance, once it has named one to a raft leader.
@@ -74,6 +78,7 @@ impl Forming {
             succession: Succession::new(node.watch_map(), config.data_dir.as_deref()),
             split: Split::default(),
             rivals: Mutex::default(),
+            older_releases: OlderReleases::default(),
             abandoned: Mutex::default(),
             unused_raft_id: Mutex::default(),
             is_returning: AtomicBool::new(groups.joined().is_some()),

@@ -73,6 +73,8 @@ struct Round {
     is_any_joining: bool,
     /// Whether this process's own cluster has answered.
     has_cluster: bool,
+    /// A process that is too old, and has or would found the cluster that this one seeks.
+    older: Option<Met>,
     /// The addresses of `--join` that neither answer nor refuse.
     silent: BTreeSet<String>,
     /// The names of `--join` that lead to no machine.
@@ -132,6 +134,9 @@ impl Forming {
             }
         }
         if !round.has_cluster && self.search.found_cluster().is_none() {
+            if let Some(older) = &round.older {
+                return self.handle_older(older);
+            }
             round.faults.sort();
             if self.config.join.is_empty() {
                 return self.found_alone().await;
@@ -168,6 +173,9 @@ impl Forming {
         if *met.process.boot == self.node.boot.0 || !self.config.matches_name(&met.process) {
             return;
         }
+        if self.config.is_too_old(&met.process) {
+            return self.handle_older_answer(met, round);
+        }
         let Some((cluster, ancestry)) = &met.generation else {
             round.is_any_joining |= met.answer.is_joining;
             round.named.extend(given.contains(&met.address).then(|| met.process.boot.clone()));
@@ -187,6 +195,16 @@ impl Forming {
             self.join_at(&met.address, ancestry.id()).await;
         } else {
             round.faults.push(format!("a node of another cluster is at {}, which --join does not name", met.address));
+        }
+    }
+
+    /// An older process takes part in no founding. If it would only join, the new cluster refuses it later.
+    fn handle_older_answer(&self, met: Met, round: &mut Round) {
+        round.is_any_joining |= met.answer.is_joining;
+        round.faults.push(format!("node {} is older than 0.7.0: start it with this release", met.process.name));
+        let is_fellow_founder = settings::would_found(&met.process) && !self.config.join.is_empty();
+        if is_fellow_founder || !met.answer.cluster.is_empty() {
+            round.older = Some(met);
         }
     }
 

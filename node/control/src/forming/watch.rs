@@ -80,6 +80,13 @@ impl Forming {
         while let Some(Ok(met)) = meeting.join_next().await {
             let Some(met) = met.filter(|met| *met.process.boot != self.node.boot.0) else { continue };
             lock(&self.rivals).note_answer(&met);
+            // An older process counts as no answer, so the survivors of a lost majority await its node.
+            if self.config.is_too_old(&met.process) {
+                if self.config.matches_name(&met.process) {
+                    self.warn_of_older(&met);
+                }
+                continue;
+            }
             let own = self.own_description();
             // `--join` can spell an address differently than the map.
             if met.answer.cluster == own.answer.cluster {

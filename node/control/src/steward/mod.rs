@@ -141,6 +141,10 @@ impl Steward {
             self.group.write(Request::seed(seed.clone())).await?;
             return Ok(true);
         }
+        // Older nodes may still apply this log. Before the level has risen, no process registers either.
+        if self.duties.node.map().level() < self.duties.config.oldest_level {
+            return Ok(false);
+        }
         // A new raft leader may not have applied every committed entry yet, so it may propose a command that is based
         // on outdated state. The state machine validates each command against the current state, and rejects a command
         // that no longer fits.

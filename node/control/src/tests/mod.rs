@@ -9,6 +9,7 @@ pub(super) mod cluster;
 mod death;
 mod departure;
 mod forming;
+mod oldest;
 mod peers;
 mod quiet;
 mod quorum;
@@ -80,6 +81,7 @@ fn lone_config(name: &str) -> ControlConfig {
         name: name.to_owned(),
         cluster_name: String::new(),
         level: broky_ring::level::Level::CURRENT,
+        oldest_level: broky_ring::level::Level::OLDEST,
         addresses: Addresses::default(),
         zone: Zone::default(),
         join: Vec::new(),
