@@ -29,13 +29,6 @@ pub(super) struct Flaws {
     extra_sets: u64,
 }
 
-impl Flaws {
-    /// Whether all copies are placed and balanced, whatever their sets.
-    pub(super) fn is_balanced(self) -> bool {
-        (self.missing, self.imbalance) == (0, 0)
-    }
-}
-
 /// The changing state of one pass.
 pub(super) struct Draft<'a> {
     pub(super) field: &'a Field,

@@ -102,16 +102,6 @@ pub fn placement(nodes: &[Candidate], vbuckets: VBucketCount, replicas: u8, prev
     best
 }
 
-/// Whether `previous` keeps the rules of zones and balance for these nodes. Then [`placement`] changes it only to give
-/// the leaders fewer sets.
-#[must_use]
-pub fn is_balanced(nodes: &[Candidate], vbuckets: VBucketCount, replicas: u8, previous: &[Placement]) -> bool {
-    let field = Field::new(nodes, vbuckets, replicas);
-    let draft = Draft::keep(&field, previous);
-    let copies = |placements: &[Placement]| placements.iter().map(|placement| placement.0.len()).sum::<usize>();
-    draft.flaws().is_balanced() && copies(&draft.placements()) == copies(previous)
-}
-
 /// How many copies each node should hold. All nodes have the same share, unless spreading the copies over zones forces
 /// a larger or smaller one.
 #[must_use]

@@ -18,7 +18,7 @@ use crate::command::{BATCH_MAX, Command, Step};
 use crate::lineage::first_lineage;
 use crate::map::VBucket;
 use crate::member::Member;
-use crate::placement::{Candidate, Placement, is_balanced, placement};
+use crate::placement::{Candidate, Placement, placement};
 
 /// How many moves may run at the same time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,8 +32,6 @@ pub struct MoveLimits {
     /// The most vbuckets that one proposal gives a new leader. Default 32. With a higher value, more pushes wait for a
     /// new leader at the same time.
     pub transfers: usize,
-    /// Whether a balanced placement may change, only to give its leaders fewer replica sets. Default: yes.
-    pub may_regroup: bool,
 }
 
 impl Default for MoveLimits {
@@ -46,7 +44,7 @@ impl MoveLimits {
     /// The limits for a cluster with `count` vbuckets. One proposal gives at most a 32nd of them a new leader.
     #[must_use]
     pub fn for_vbuckets(count: usize) -> Self {
-        Self { learners: BATCH_MAX, transfers: (count / 32).max(1), may_regroup: true }
+        Self { learners: BATCH_MAX, transfers: (count / 32).max(1) }
     }
 }
 
@@ -55,7 +53,7 @@ impl ClusterState {
     /// reached that placement, or when `limits` allows no further step. Call this again after the commands are applied.
     #[must_use]
     pub fn next_moves(&self, limits: MoveLimits) -> Vec<Command> {
-        self.next_moves_around(limits, &BTreeSet::new(), &BTreeSet::new())
+        self.next_moves_around(limits, &BTreeSet::new())
     }
 
     /// As [`Self::next_moves`], but vbuckets in `unsettled` keep their leader, unless that leader is draining or must
@@ -64,25 +62,18 @@ impl ClusterState {
     /// This prevents a loop. A preferred leader resigns when it cannot reach its followers, but it stays in the ISR
     /// until its successor removes it. In that time, rebalancing would give it the leadership back, and it would resign
     /// again. No push would ever commit.
-    ///
-    /// `older` is as in [`Self::unreleased`].
     #[must_use]
-    pub fn next_moves_around(
-        &self,
-        limits: MoveLimits,
-        unsettled: &BTreeSet<VBucketId>,
-        older: &BTreeSet<NodeId>,
-    ) -> Vec<Command> {
-        let targets = self.next_targets(limits.may_regroup);
+    pub fn next_moves_around(&self, limits: MoveLimits, unsettled: &BTreeSet<VBucketId>) -> Vec<Command> {
+        let targets = self.next_targets();
         if !targets.is_empty() {
             return targets.chunks(BATCH_MAX).map(|targets| Command::Reassign { targets: targets.to_vec() }).collect();
         }
-        let steps = self.next_steps(limits, unsettled, &self.unreleased(older));
+        let steps = self.next_steps(limits, unsettled, &self.unreleased());
         if steps.is_empty() { Vec::new() } else { vec![Command::Move { steps }] }
     }
 
     /// Computes the placement for the current nodes. Returns the vbuckets whose wanted nodes (`target`) change.
-    fn next_targets(&self, may_regroup: bool) -> Vec<(VBucketId, Placement)> {
+    fn next_targets(&self) -> Vec<(VBucketId, Placement)> {
         let Some(vbuckets) = self.map.vbucket_count() else { return Vec::new() };
         let is_placed = self.map.vbuckets.iter().any(|vbucket| !vbucket.target.0.is_empty());
         if !is_placed && self.map.nodes.len() < usize::from(self.expect) {
@@ -93,9 +84,6 @@ impl ClusterState {
             return Vec::new();
         }
         let before: Vec<Placement> = self.map.vbuckets.iter().map(|vbucket| vbucket.target.clone()).collect();
-        if !may_regroup && is_balanced(&candidates, vbuckets, self.map.copies.replicas, &before) {
-            return Vec::new();
-        }
         let after = placement(&candidates, vbuckets, self.map.copies.replicas, &before);
         vbuckets
             .iter()
@@ -200,8 +188,7 @@ impl ClusterState {
         let has_it = |node: &NodeId| self.map.alive(*node).is_none_or(|member| vbucket.isr.contains(&member));
         let obsolete = vbucket.replicas.iter().copied().filter(|node| !self.is_substitute(vbucket, *node));
         let mut drops = obsolete.map(|node| Step::Drop { vbucket: id, node });
-        // An older leader releases nothing, and may die before a newer one takes over the recovery.
-        if !may_recover && vbucket.target.0.iter().all(has_it) { drops.find(can) } else { None }
+        if vbucket.target.0.iter().all(has_it) { drops.find(can) } else { None }
     }
 
     /// Whether the vbucket needs the in-sync copy of `node`, because a node of its target is dead. A draining node gives

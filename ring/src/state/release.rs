@@ -4,13 +4,13 @@
 //! show when the recovery is over, and no time limit is safe: the leader may stall, or lack a link to that replica.
 //!
 //! So the leader reports it, when all processes that can be elected have the best copy. The report is an ISR change that
-//! changes nothing. Nodes of all versions can apply it, and a recovering leader never proposes one.
+//! changes nothing. A recovering leader never proposes one.
 //!
 //! Releases only steer the planning of moves, so snapshots omit them. A leader repeats its release while the copy stays.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use broky_proto::id::{Lineage, NodeId, VBucketId};
+use broky_proto::id::{Lineage, VBucketId};
 
 use super::ClusterState;
 use crate::lineage::first_lineage;
@@ -45,14 +45,12 @@ impl ClusterMap {
 
 impl ClusterState {
     /// The vbuckets that must keep all their copies, because their leaders have not released them.
-    ///
-    /// `older` has the nodes of 0.4 and earlier. As leaders, these neither look for the best copy nor release one.
     #[must_use]
-    pub fn unreleased(&self, older: &BTreeSet<NodeId>) -> BTreeSet<VBucketId> {
+    pub fn unreleased(&self) -> BTreeSet<VBucketId> {
         let is_kept = |(id, vbucket): &(VBucketId, &VBucket)| {
             self.map.needs_release(vbucket)
                 && self.releases.0.get(id) != Some(&vbucket.lineage)
-                && vbucket.leader.is_some_and(|leader| !older.contains(&leader.node))
+                && vbucket.leader.is_some()
         };
         self.map.vbuckets().filter(is_kept).map(|(id, _)| id).collect()
     }

@@ -209,7 +209,7 @@ fn resigned_leader_regains_the_lead_unless_the_change_is_recent() {
     cluster.apply(Command::Resign { leader, vbuckets: vec![(VBucketId(0), epoch)] });
     assert_ne!(cluster.vb().leader, Some(leader));
     let unsettled = BTreeSet::from([VBucketId(0)]);
-    assert_eq!(cluster.state.next_moves_around(MoveLimits::default(), &unsettled, &BTreeSet::new()), []);
+    assert_eq!(cluster.state.next_moves_around(MoveLimits::default(), &unsettled), []);
     let steps = vec![Step::TransferLeadership { vbucket: VBucketId(0), to: leader.node }];
     assert_eq!(cluster.state.next_moves(MoveLimits::default()), [Command::Move { steps }]);
 }
@@ -223,7 +223,7 @@ fn draining_leader_loses_the_lead_despite_a_recent_change() {
     cluster.apply(Command::Drain { node: successor.node, force: true });
     let unsettled = BTreeSet::from([VBucketId(0)]);
     for _ in 0..20 {
-        for command in cluster.state.next_moves_around(MoveLimits::default(), &unsettled, &BTreeSet::new()) {
+        for command in cluster.state.next_moves_around(MoveLimits::default(), &unsettled) {
             cluster.apply(command);
         }
     }

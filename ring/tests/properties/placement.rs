@@ -217,7 +217,6 @@ fn scattered_placement_regroups_and_keeps_its_leaders_and_most_copies() {
         assert_balanced(&before, &nodes, vbuckets(1024), 3);
         let after = placement(&nodes, vbuckets(1024), 3, &before);
         assert_few_sets(&after);
-        // A raft leader of an older version keeps every balanced placement, so it does not undo the regrouping.
         assert_balanced(&after, &nodes, vbuckets(1024), 3);
         let (copies, leads) = moved(&before, &after);
         assert!(copies <= 3072 * 2 / 5 && leads == 0, "{count} nodes: {copies} copies and {leads} leaders moved");

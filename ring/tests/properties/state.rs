@@ -1,7 +1,6 @@
 //! Random commands in random order, valid, stale or malformed. No command panics, and every invariant holds after every
 //! entry. A rejected command changes nothing, and the same commands give the same state.
 
-use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
 use broky_proto::id::{
@@ -188,7 +187,7 @@ fn founded(expect: u16) -> ClusterState {
 fn converge(state: &mut ClusterState) {
     for _ in 0..300 {
         let mut todo = state.next_moves(MoveLimits::default());
-        let unreleased = state.unreleased(&BTreeSet::new());
+        let unreleased = state.unreleased();
         for (id, vb) in state.map().vbuckets() {
             let Some(leader) = vb.leader else { continue };
             let stays = |m: &Member| vb.isr.contains(m) || !state.map().node(m.node).unwrap().is_draining;

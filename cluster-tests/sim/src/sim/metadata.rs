@@ -261,7 +261,7 @@ impl Metadata {
             }
         }
         let unsettled = self.recovering(now);
-        for command in self.state.next_moves_around(MoveLimits::default(), &unsettled, &BTreeSet::new()) {
+        for command in self.state.next_moves_around(MoveLimits::default(), &unsettled) {
             self.apply(command);
         }
     }

@@ -1,10 +1,10 @@
 //! The heartbeats that the raft leader has received. They show which members of the cluster are silent, which have
 //! returned, and which are dead for so long that their replicas must be rebuilt.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broky_proto::id::{Member, NodeId};
+use broky_proto::id::Member;
 use broky_ring::level::Level;
 use broky_ring::map::{ClusterMap, Liveness};
 use tokio::time::Instant;
@@ -65,26 +65,6 @@ impl Heard {
         members
             .filter(|member| *member != me)
             .try_fold(own, |lowest, member| Some(lowest.min(self.0.get(&member)?.level?)))
-    }
-
-    /// Whether every living node except `me` has reported [`Level::REGROUPING`], or a higher level.
-    pub(crate) fn may_regroup(&self, map: &ClusterMap, me: Option<Member>) -> bool {
-        let mut others = map.nodes().filter_map(|(id, _)| map.alive(id)).filter(|member| Some(*member) != me);
-        others.all(|member| self.0.get(&member).is_some_and(|life| life.level >= Some(Level::REGROUPING)))
-    }
-
-    /// Whether a living node has exactly [`Level::REGROUPING`], and so waits for a vote whatever the zones. Nodes that a new raft leader has not heard yet
-    /// do not count, or each election would change the voters.
-    pub(crate) fn expects_five_voters(&self, map: &ClusterMap, me: Option<Member>) -> bool {
-        let mut others = self.0.iter().filter(|(member, _)| map.is_alive(**member) && Some(**member) != me);
-        others.any(|(_, life)| life.level == Some(Level::REGROUPING))
-    }
-
-    /// The nodes whose current processes have reported a level below [`Level::RELEASES`]. A node that is not heard yet does not count,
-    /// or a new raft leader could drop a copy that a recovery needs.
-    pub(crate) fn without_releases(&self, map: &ClusterMap) -> BTreeSet<NodeId> {
-        let older = self.0.iter().filter(|(_, life)| life.level.is_some_and(|level| level < Level::RELEASES));
-        older.filter(|(member, _)| map.is_current(**member)).map(|(member, _)| member.node).collect()
     }
 
     /// Backdates the start of a member's heartbeat timeout to `since`, so that it expires sooner. If the member has
@@ -215,28 +195,6 @@ mod tests {
         assert_eq!(heard.next_look(member(3), start + timing::SILENCE), start + timing::SILENCE + timing::WATCH);
         heard.0.get_mut(&member(2)).unwrap().fenced = Some(late);
         assert_eq!(heard.next_look(member(3), late), late + timing::WATCH);
-    }
-
-    #[tokio::test]
-    async fn cluster_is_current_only_when_every_other_node_has_reported_the_revision() {
-        let cluster = Cluster::new(Copies::DEFAULT, &["me", "new", "old"]);
-        let (map, me, mut heard) = (cluster.map(), Some(cluster.member("me")), Heard::default());
-        heard.follow(map, Instant::now());
-        heard.note_level(cluster.member("new"), Level::CURRENT);
-        heard.note_level(cluster.member("old"), Level(0));
-        assert!(!heard.may_regroup(map, me));
-        heard.note_level(cluster.member("old"), Level::CURRENT);
-        assert!(heard.may_regroup(map, me));
-    }
-
-    #[tokio::test]
-    async fn node_counts_as_older_only_after_it_has_reported_so() {
-        let cluster = Cluster::new(Copies::DEFAULT, &["unheard", "new", "old"]);
-        let mut heard = Heard::default();
-        heard.follow(cluster.map(), Instant::now());
-        heard.note_level(cluster.member("new"), Level::CURRENT);
-        heard.note_level(cluster.member("old"), Level(2));
-        assert_eq!(heard.without_releases(cluster.map()), [cluster.member("old").node].into());
     }
 
     #[tokio::test]

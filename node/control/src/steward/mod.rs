@@ -93,8 +93,6 @@ struct Steward {
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Situation {
     version: MapVersion,
-    /// Whether all nodes allow a regrouping.
-    may_regroup: bool,
     /// The number of vbuckets that keep their copies until their leaders release them. A release changes no map.
     unreleased: usize,
 }
@@ -185,7 +183,6 @@ impl Steward {
             membership,
             caught_up: &caught_up,
             overdue: &overdue,
-            heeds_zones: !self.duties.monitor.evidence().heard().expects_five_voters(&map, self.duties.node.me()),
         };
         let successors = view.successors();
         if !successors.is_empty() {
@@ -241,23 +238,22 @@ impl Steward {
 
     /// Proposes the next moves of replicas and vbucket leaders. Returns whether the map has changed.
     async fn move_on(&mut self) -> Result<bool, ProposeError> {
-        let situation @ Situation { version, may_regroup, .. } = self.situation();
+        let situation = self.situation();
         if self.settled == Some(situation) {
             return Ok(false);
         }
         let mut unsettled = self.unsettled();
         unsettled.extend(self.awaiting_copies());
-        let limits = MoveLimits { may_regroup, ..MoveLimits::for_vbuckets(self.epochs.len()) };
+        let limits = MoveLimits::for_vbuckets(self.epochs.len());
         let _planning = self.group.planning.lock().await;
-        let older = self.without_releases();
-        let moves = self.group.replicated.with(|machine| machine.state().next_moves_around(limits, &unsettled, &older));
+        let moves = self.group.replicated.with(|machine| machine.state().next_moves_around(limits, &unsettled));
         for command in moves {
             self.group.write(Request::Command(command)).await?;
             // Pause between moves. Every node has to process each change of the map, so a burst of changes would delay
             // pushes.
             tokio::time::sleep(timing::MOVE_PACE).await;
         }
-        if self.version() == version {
+        if self.version() == situation.version {
             // There was nothing to move, or every move was rejected. So skip the planning until the map changes, unless
             // `unsettled` has entries. Those vbuckets may change their leader only after a delay.
             // No map change signals the end of that delay.
@@ -306,16 +302,8 @@ impl Steward {
     }
 
     fn situation(&self) -> Situation {
-        let map = self.group.replicated.map().borrow().clone();
-        let may_regroup = self.duties.monitor.evidence().heard().may_regroup(&map, self.duties.node.me());
-        let older = self.without_releases();
-        let unreleased = self.group.replicated.with(|machine| machine.state().unreleased(&older).len());
-        Situation { version: self.version(), may_regroup, unreleased }
-    }
-
-    fn without_releases(&self) -> BTreeSet<NodeId> {
-        let map = self.group.replicated.map().borrow().clone();
-        self.duties.monitor.evidence().heard().without_releases(&map)
+        let unreleased = self.group.replicated.with(|machine| machine.state().unreleased().len());
+        Situation { version: self.version(), unreleased }
     }
 
     fn version(&self) -> MapVersion {

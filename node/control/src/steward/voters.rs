@@ -53,8 +53,6 @@ pub(crate) struct View<'a> {
     /// Raft members that will never be registered under their raft id. Each one missed the deadline to register, lost
     /// its node name to a newer process, or was removed by `broky forget`.
     pub(crate) overdue: &'a BTreeSet<RaftId>,
-    /// False during an upgrade. A restarted node of an older version would wait for a vote that the zones do not allow.
-    pub(crate) heeds_zones: bool,
 }
 
 /// Whether the raft group is as strong with the new process `me` as it should be. That holds when `me` votes, or when
@@ -144,7 +142,7 @@ impl View<'_> {
             .sort_by_key(|id| (!is_staying_leader(*id), self.fitness(*id), !current.contains(id), self.node(*id)));
         let living = candidates.iter().filter(|id| self.fitness(**id) == Fitness::Fit);
         let zones: Vec<_> = living.filter_map(|id| Some((*id, &self.map.node(self.node(*id))?.zone))).collect();
-        let is_zoned = self.heeds_zones && pending == 0 && self.fitness(self.me) == Fitness::Fit;
+        let is_zoned = pending == 0 && self.fitness(self.me) == Fitness::Fit;
         let mut voters: BTreeSet<RaftId> = match spread(&zones).filter(|_| is_zoned) {
             Some(voters) => voters.into_iter().collect(),
             None => candidates.into_iter().take(goal).collect(),

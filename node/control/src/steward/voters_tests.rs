@@ -69,7 +69,6 @@ impl World {
             membership: &self.membership,
             caught_up: &ids(caught_up),
             overdue: &ids(overdue),
-            heeds_zones: true,
         })
     }
 
@@ -165,7 +164,7 @@ fn drained_node_does_not_vote() {
 fn draining_node_stays_the_third_voter_while_its_replacement_is_dead() {
     let mut world = World::new(&[1, 2, 3, 4], &[1, 2, 3], &[4]);
     for _ in 0..100 {
-        let moves = world.machine.state().next_moves_around(MoveLimits::default(), &[].into(), &[].into());
+        let moves = world.machine.state().next_moves_around(MoveLimits::default(), &[].into());
         moves.into_iter().for_each(|command| world.apply(Request::Command(command)));
     }
     let member = world.machine.state().map().alive(NodeId(4)).unwrap();
@@ -255,7 +254,7 @@ proptest::proptest! {
             world.register_in(zone, id, id);
             all.push(id);
             if id <= first_voters {
-                // An older version has chosen these voters.
+                // These voters were chosen without regard to zones.
                 world.membership = World::new(&[], &all, &[]).membership;
             } else {
                 settle(&mut world, &all);

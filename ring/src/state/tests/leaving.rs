@@ -10,7 +10,7 @@ fn fourth_node_gets_its_share_without_a_copy_too_few() {
     cluster.register("d");
     let before = cluster.index;
     for _ in 0..500 {
-        let moves = cluster.state.next_moves(MoveLimits { learners: 2, transfers: 2, may_regroup: false });
+        let moves = cluster.state.next_moves(MoveLimits { learners: 2, transfers: 2 });
         let is_idle = moves.is_empty();
         for command in moves {
             assert_accepted(&cluster.apply(command));
@@ -237,7 +237,7 @@ fn copies_move_to_new_zones() {
 }
 
 #[test]
-fn balanced_cluster_is_regrouped_only_when_that_is_allowed() {
+fn balanced_cluster_with_scattered_copies_is_regrouped() {
     let mut cluster = Cluster::three(64);
     for name in ["d", "e", "f", "g", "h"] {
         cluster.register(name);
@@ -249,9 +249,6 @@ fn balanced_cluster_is_regrouped_only_when_that_is_allowed() {
     };
     cluster.apply(Command::Reassign { targets: (0..64).map(scattered).collect() });
     assert!(cluster.state.map().vbuckets().all(|(id, vbucket)| vbucket.target == scattered(id.0).1));
-    let regroups = |may_regroup| {
-        let moves = cluster.state.next_moves(MoveLimits { may_regroup, ..MoveLimits::default() });
-        moves.iter().any(|command| matches!(command, Command::Reassign { .. }))
-    };
-    assert_eq!([regroups(false), regroups(true)], [false, true]);
+    let moves = cluster.state.next_moves(MoveLimits::default());
+    assert!(moves.iter().any(|command| matches!(command, Command::Reassign { .. })));
 }

@@ -134,7 +134,7 @@ fn copy_of_a_living_node_is_dropped_only_after_the_leader_has_released_it() {
     assert_eq!((cluster.vb().replicas.len(), cluster.vb().target.0.len()), (2, 1));
     let map = cluster.state.map().clone();
     cluster.alter(&[cluster.leader()]).unwrap();
-    assert_eq!(cluster.state.map(), &map, "nodes of older versions reach the same map");
+    assert_eq!(cluster.state.map(), &map, "a release changes no map");
     plan(&mut cluster);
     assert_eq!(cluster.vb().replicas, [NodeId(1)]);
 }
@@ -149,20 +149,6 @@ fn release_ends_with_its_lineage() {
     cluster.apply(Command::Drain { node: NodeId(2), force: true });
     (0..8).for_each(|_| plan(&mut cluster));
     assert_eq!((cluster.vb().replicas.len(), cluster.vb().target.0.len()), (2, 1));
-}
-
-#[test]
-fn leader_of_an_older_version_needs_no_release() {
-    let cluster = with_awaited_copy();
-    let moves = |older| cluster.state.next_moves_around(MoveLimits::default(), &BTreeSet::new(), &[older].into());
-    assert_eq!(moves(NodeId(2)), []);
-    assert_eq!(moves(NodeId(1)), [Command::Move { steps: vec![Step::Drop { vbucket: VB, node: NodeId(2) }] }]);
-}
-
-#[test]
-fn older_leader_keeps_all_copies_just_after_its_election() {
-    let cluster = with_awaited_copy();
-    assert_eq!(cluster.state.next_moves_around(MoveLimits::default(), &[VB].into(), &[NodeId(1)].into()), []);
 }
 
 #[test]
