@@ -143,7 +143,7 @@ pub enum Command {
     },
     /// Registers a process that has the saved copies of an earlier one. If the node's registered process is among
     /// `predecessors`, the new process takes its place in each ISR, and as an eligible leader. Otherwise the copies are stale, and
-    /// this is a [`Command::Register`]. Broky 0.3 cannot read this command.
+    /// this is a [`Command::Register`].
     #[expect(missing_docs, reason = "as in `Register`")]
     Resume {
         name: String,
@@ -153,19 +153,18 @@ pub enum Command {
         /// The process that has saved the copies, and the later ones that have ended before they used them.
         predecessors: Vec<BootId>,
     },
-    /// Raises the cluster's [level](crate::level). All registered processes must have it. Broky 0.5 cannot read this command.
+    /// Raises the cluster's [level](crate::level). All registered processes must have it.
     Raise {
         /// The new level. A lower one than the present changes nothing.
         level: Level,
     },
-    /// Begins a new lineage of each vbucket, and skips indices, unless the map is above the given numbers already. Needs
-    /// [`Level::GENERATIONS`].
+    /// Begins a new lineage of each vbucket, and skips indices, unless the map is above the given numbers already.
     Surpass {
         /// The numbers of the sides of a split that an operator has given up.
         used: UsedNumbers,
     },
     /// Sets a stalling process aside, unless another one is. It leaves each ISR that can spare it, and leads only vbuckets
-    /// without another candidate. Needs [`Level::SETTING_ASIDE`].
+    /// without another candidate.
     SetAside {
         /// The process.
         member: Member,
@@ -175,22 +174,22 @@ pub enum Command {
         /// The process.
         member: Member,
     },
-    /// Adds the facts that only a node knows to the [record of losses](crate::loss). Needs [`Level::LOSSES`].
+    /// Adds the facts that only a node knows to the [record of losses](crate::loss).
     NoteLosses {
-        /// The results of recoveries, and losses from before that level.
+        /// The results of recoveries.
         vbuckets: Vec<(VBucketId, Loss)>,
         /// The groups that have started without their records.
         groups: Vec<String>,
         /// The calendar clock, in seconds since the Unix epoch.
         unix_s: i64,
     },
-    /// Ends an hour of the report of losses, unless it has ended already. Needs [`Level::LOSSES`].
+    /// Ends an hour of the report of losses, unless it has ended already.
     AgeLosses {
         /// The [hour](crate::loss::Losses::hour) that the proposer has known for an hour of elapsed time.
         hour: MapVersion,
     },
     /// Lets the node of an evicted process leave, if it has no copies and no vbucket lacks one. The proposer checks that the node
-    /// has no vote. Needs [`Level::LOSSES`].
+    /// has no vote.
     Leave {
         /// The process.
         member: Member,

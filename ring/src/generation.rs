@@ -7,8 +7,8 @@
 //! copy, on the word of a generation that knew nothing of it. A process whose copies its own generation has replaced needs no
 //! asking ([`ClusterMap::has_released`](crate::map::ClusterMap::has_released)).
 //!
-//! A generation's ancestry never changes. So it is no part of the replicated state, whose bytes older nodes must read. Nodes
-//! store it and send it beside that state.
+//! A generation's ancestry never changes. So it is no part of the replicated state, whose stored bytes have a fixed
+//! layout. Nodes store it and send it beside that state.
 
 use std::fmt;
 
@@ -27,7 +27,7 @@ const GENERATIONS_MAX: usize = 16;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct GenerationId(pub [u8; 16]);
 
-/// The numbers with which a generation begins. They are 0 for the first one, and when an older release has founded it.
+/// The numbers with which a generation begins. They are 0 for the first one, and for one from before [`Level::GENERATIONS`].
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct Founding {
     /// The generation.
@@ -59,8 +59,6 @@ pub struct Standpoint<'a> {
     pub has_copies: bool,
     /// Whether it is in contact with a raft leader.
     pub has_leader: bool,
-    /// Whether its release is older than [`Level::GENERATIONS`]. It then knows no ancestors, and its founders ask only voters.
-    pub is_older: bool,
 }
 
 /// The relation of a process to another one of the same cluster.
@@ -146,8 +144,7 @@ impl Standpoint<'_> {
             return false;
         }
         // A deliberate bug that tests the simulation: a process with copies follows a generation that has not asked it.
-        let is_unasked_enough = other.is_older || Bug::FollowUnasked.is_planted();
-        !self.has_copies || self.is_older || is_unasked_enough && other.has_leader
+        !self.has_copies || Bug::FollowUnasked.is_planted() && other.has_leader
     }
 }
 
@@ -182,13 +179,7 @@ mod tests {
             for bits in 0..8 {
                 let has_consented = bits & 4 != 0 && ancestry.id() == founding(1).id;
                 let consents = if has_consented { &consent[..] } else { &[] };
-                all.push(Standpoint {
-                    ancestry,
-                    consents,
-                    has_copies: bits & 1 != 0,
-                    has_leader: bits & 2 != 0,
-                    is_older: false,
-                });
+                all.push(Standpoint { ancestry, consents, has_copies: bits & 1 != 0, has_leader: bits & 2 != 0 });
             }
         }
         all.iter().for_each(|one| all.iter().for_each(|other| check(one, other)));

@@ -16,7 +16,6 @@ use std::time::Duration;
 use broky_proto::time::Timestamp;
 
 use crate::command::Command;
-use crate::level::Level;
 use crate::map::ClusterMap;
 use crate::member::Member;
 
@@ -99,8 +98,8 @@ impl Health {
 
     /// Whether [`Self::decide`] needs the answers of the peers.
     #[must_use]
-    pub fn needs_answers(&self, now: Timestamp, map: &ClusterMap) -> bool {
-        map.level() >= Level::SETTING_ASIDE && self.stalled(now) >= SUSPECT
+    pub fn needs_answers(&self, now: Timestamp) -> bool {
+        self.stalled(now) >= SUSPECT
     }
 
     /// The command that the process `me` must propose now. `answers` has one entry for each peer that has answered.

@@ -8,26 +8,16 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The level of a release, or of a cluster. A cluster has the level 0 while a node is below [`Level::GENERATIONS`].
+/// The level of a release, or of a cluster. A cluster begins at 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize)]
 pub struct Level(pub u32);
 
 impl Level {
-    /// 0.3.0: subscribers miss no message when their node gives up a replica, so placement may regroup a cluster.
-    pub const REGROUPING: Self = Self(1);
-    /// 0.5.0: after a loss, a vbucket's leader releases the copies that may be dropped.
-    pub const RELEASES: Self = Self(3);
-    /// 0.6.0: nodes know this level, and the [generations](crate::generation) of a cluster.
+    /// Stored [generations](crate::generation) of this level or above have their own first offsets.
     pub const GENERATIONS: Self = Self(4);
-    /// 0.6.0: a stalling process can be [set aside](crate::health).
-    pub const SETTING_ASIDE: Self = Self(5);
-    /// 0.6.0: takers can join, runs have time limits, and schedules can have newer time zones.
-    pub const WORKERS: Self = Self(6);
     /// 0.6.0: replicas keep retry keys apart from producers.
     pub const RETRY_KEYS: Self = Self(7);
-    /// 0.6.0: queues can be fair, and users can have shares of the memory.
-    pub const SHARING: Self = Self(8);
-    /// 0.7.0: the cluster's state records its losses.
+    /// Stored log entries of this level or above record their [losses](crate::loss).
     pub const LOSSES: Self = Self(9);
     /// 0.7.0: in `PubSub`, each subject of signed tokens has its own retry keys, and resume tokens can have suffixes.
     pub const PUBSUB: Self = Self(10);

@@ -9,7 +9,7 @@
 //! nodes loses a part of one hour, and so only prolongs the report. Afterwards, the record keeps the date.
 //!
 //! **Invariant:** from [`Level::LOSSES`](crate::level::Level::LOSSES) on, each loss stays in the report for [`REPORT_HOURS`].
-//! Below that level, the record is empty, because older nodes apply the same log.
+//! A stored log can have entries from below that level. Their replay records nothing, as when they were first applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

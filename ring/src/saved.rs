@@ -9,7 +9,6 @@ use broky_proto::id::{ClusterId, Epoch, Lineage, Member, VBucketId};
 use broky_proto::planted::Bug;
 
 use crate::generation::GenerationId;
-use crate::level::Level;
 use crate::map::{ClusterMap, VBucket};
 use crate::member::BootId;
 
@@ -18,7 +17,7 @@ use crate::member::BootId;
 pub struct Provenance<'a> {
     /// The cluster of the process that has saved the file.
     pub cluster: ClusterId,
-    /// See [`generation_to_save`].
+    /// The generation of that process. `None` when the file does not name it.
     pub generation: Option<GenerationId>,
     /// That process, and those that have started since without serving.
     pub boots: &'a [BootId],
@@ -83,12 +82,6 @@ impl Trust {
         let loads_stale = self == Self::Recent && !Bug::DiscardStaleSave.is_planted();
         (loads_stale && vbucket.has_copy_at(me.node)).then_some(Standing::Stale)
     }
-}
-
-/// The generation that a file names. `None` beside an older node, whose foundings would not name their ancestors.
-#[must_use]
-pub fn generation_to_save(map: &ClusterMap) -> Option<GenerationId> {
-    (map.level() >= Level::GENERATIONS).then(|| map.ancestry().id())
 }
 
 /// Whether the map is of a file's generation, or of a descendant. The sides of a split share their cluster id and their boot ids,

@@ -10,7 +10,7 @@ use broky_ring::clock::Stop;
 use broky_ring::generation::GenerationId;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
-use broky_ring::saved::{Provenance, Trust, generation_to_save};
+use broky_ring::saved::{Provenance, Trust};
 
 use crate::forks::Generation;
 use crate::load::Log;
@@ -43,7 +43,7 @@ impl World {
             let saved = Saved {
                 cluster: map.cluster(),
                 node: process.me().unwrap().node,
-                generation: generation_to_save(&map),
+                generation: Some(map.ancestry().id()),
                 boots: vec![process.inside(Control::boot)],
                 stop: Stop { cluster_ns: process.cluster_ns(), unix_ns: process.unix_ns() },
                 logs: process.copies.logs.clone(),

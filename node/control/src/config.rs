@@ -47,7 +47,7 @@ pub struct ControlConfig {
     pub data_dir: Option<PathBuf>,
     /// The earlier processes whose saved copies this one has: see [`broky_ring::command::Command::Resume`].
     pub predecessors: Vec<BootId>,
-    /// The generation of these copies: see [`broky_ring::saved::generation_to_save`].
+    /// The generation of these copies: see [`broky_ring::saved::continues`].
     pub saved_generation: Option<broky_ring::generation::GenerationId>,
     /// For a temporary node that serves a saved file: the cluster that it founds continues this one.
     pub ancestor: Option<broky_ring::saved::Ancestor>,

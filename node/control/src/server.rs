@@ -67,7 +67,7 @@ impl Control for Server {
             if request.has_quorum {
                 group.note_leader_while_stalled(RaftId(request.from));
             }
-            // Senders of all releases pause after this refusal. After an error status, they would retry at once.
+            // Senders pause after this refusal. After an error status, they would retry at once.
             return refuse(pb::RaftRefusal::NotMe);
         }
         let payload = match request.kind() {

@@ -13,7 +13,7 @@ const REPLICAS: &str = "--replicas";
 const MIN_ISR: &str = "--min-isr";
 const VBUCKETS: &str = "--vbuckets";
 const EXPECT: &str = "--expect";
-/// No flag: a node with this setting derives the first offsets from the cluster id. See [`broky_ring::lineage`].
+/// No flag: without this setting, a founder of 0.7.0 would begin the offsets at 0. See [`broky_ring::lineage`].
 const DATED_IDS: &str = "dated ids";
 
 /// This node's values of the settings that must be equal on all founding nodes.
@@ -45,11 +45,6 @@ pub(crate) fn differences(mine: &[pb::Setting], other: &pb::Process) -> Vec<Stri
 /// Whether a process would found a new cluster. One without `--expect` only takes part.
 pub(crate) fn would_found(process: &pb::Process) -> bool {
     process.settings.iter().any(|setting| setting.flag == EXPECT)
-}
-
-/// Whether a process can found a cluster whose id holds the time. Broky 0.4 would begin its logs at other offsets.
-pub(crate) fn knows_dated_ids(process: &pb::Process) -> bool {
-    process.settings.iter().any(|setting| setting.flag == DATED_IDS)
 }
 
 /// Describes each setting in which the cluster overrides this node's value, for example `--vbuckets 1024 (not 64)`.

@@ -41,7 +41,7 @@ pub(super) struct Header {
     /// The number of vbuckets. Version 1 lacks it.
     #[serde(default)]
     pub(super) vbuckets: Option<u32>,
-    /// See [`broky_ring::saved::generation_to_save`]. Files of 0.5.0 and older lack it.
+    /// See [`broky_ring::saved::continues`]. Files of 0.5.0 and older lack it, and so do those saved beside such a node.
     #[serde(default)]
     pub(super) generation: Option<GenerationId>,
     /// The evictable part of `retained_bytes`. Files of 0.6.0 and older lack this field and the next ones.

@@ -14,7 +14,7 @@ use broky_control::{Control, End};
 use broky_proto::id::NodeId;
 use broky_ring::disk::{SPARE_BYTES, Size, has_peers};
 use broky_ring::map::ClusterMap;
-use broky_ring::saved::{generation_to_save, holds_all_its_copies, lineage_sum};
+use broky_ring::saved::{holds_all_its_copies, lineage_sum};
 use broky_shard::{Outbox, Shard};
 
 use super::file::{Header, core_bytes, history_bytes, write_core, write_history};
@@ -51,7 +51,7 @@ pub(crate) fn save(directory: &Path, control: &Control, map: &ClusterMap, shards
         retained_bytes: shards.iter().map(|shard| shard.delivery().retained().bytes()).sum(),
         lineages: lineage_sum(map, |id| shards.iter().find_map(|shard| shard.final_lineage(id))),
         vbuckets: Some(config.vbuckets.get().into()),
-        generation: generation_to_save(&newest),
+        generation: Some(newest.ancestry().id()),
         evictable_bytes: shards.iter().map(|shard| shard.delivery().retained().evictable().bytes()).sum(),
         has_peers: has_peers(&newest, config.me.node),
         map_version: newest.version(),

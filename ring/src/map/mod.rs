@@ -36,7 +36,7 @@ pub struct ClusterMap {
     pub(crate) shards: Option<NonZeroU16>,
     /// The state of each vbucket, indexed by vbucket id. Empty until the cluster is founded.
     pub(crate) vbuckets: Vec<VBucket>,
-    /// Older nodes decode a map, so these four are stored and sent beside its bytes.
+    /// Control logs and 0.7.0 fix the layout of a map, so these four are stored and sent beside its bytes.
     #[serde(skip)]
     pub(crate) ancestry: Ancestry,
     #[serde(skip)]
@@ -78,7 +78,7 @@ pub enum Liveness {
     /// The process was fenced for too long, so the cluster rebuilds its copies on other nodes.
     Evicted,
     /// The node is no longer registered, but its process may register again. [`ClusterMap::nodes`] and [`ClusterMap::node`] omit
-    /// such a node. Needs [`Level::LOSSES`].
+    /// such a node.
     Left,
 }
 

@@ -9,7 +9,6 @@ use broky_proto::planted::Bug;
 
 use super::ClusterState;
 use crate::command::Effect;
-use crate::level::Level;
 use crate::map::{ClusterMap, Liveness, VBucket};
 use crate::member::Member;
 
@@ -26,7 +25,7 @@ impl ClusterMap {
         // A fence does not free the place. Otherwise two processes with long stalls would take it in turns.
         let is_evicted = |aside: Member| self.node(aside.node).is_some_and(|node| node.liveness == Liveness::Evicted);
         let is_taken = self.aside().is_some_and(|aside| aside == member || !is_evicted(aside));
-        self.level >= Level::SETTING_ASIDE && self.is_current(member) && !is_taken
+        self.is_current(member) && !is_taken
     }
 }
 

@@ -14,7 +14,6 @@ use broky_proto::id::{MapVersion, Member, NodeId};
 use super::ClusterState;
 use crate::command::{Command, Effect};
 use crate::generation::GenerationId;
-use crate::level::Level;
 use crate::map::{ClusterMap, Liveness, Node};
 
 /// The map remembers this many nodes that have left. An earlier one counts as forgotten.
@@ -67,7 +66,6 @@ impl ClusterState {
         let Some(node) = self.map.node(member.node).filter(|_| self.map.is_current(member)) else { return false };
         let keeps_goal = node.is_draining || self.staying().count() > usize::from(self.map.copies.replicas);
         node.liveness == Liveness::Evicted
-            && self.map.level >= Level::LOSSES
             && keeps_goal
             && !self.map.vbuckets.iter().any(|it| it.has_copy_at(member.node) || it.target.contains(member.node))
             && self.map.missing_copies().all(|missing| missing == 0)

@@ -218,6 +218,7 @@ impl ClusterState {
             after.isr_version = IsrVersion(self.applied.0);
         }
         tally.replace(before.leader, after.leader);
+        // Without the level, the replay of an old log would report its losses anew, and only at the nodes without a snapshot.
         if after.lineage != before.lineage && self.map.level >= Level::LOSSES {
             self.map.losses.add(after.version, id, Loss::unknown(after.lineage));
         }

@@ -30,9 +30,9 @@ pub struct Bequest<'a> {
     pub survivors: &'a [(Member, BootId)],
     /// The generations to which survivors have consented before. These may have served, and ended.
     pub consents: &'a [Founding],
-    /// The names of the nodes whose machines are gone. From [`Level::LOSSES`] on, these nodes leave.
+    /// The names of the nodes whose machines are gone. These nodes leave.
     pub gone: &'a [String],
-    /// The lowest level among the processes that have answered.
+    /// The lowest level among the processes that have answered. At least [`Level::OLDEST`].
     pub level: Level,
     /// The random id of the new generation.
     pub id: GenerationId,
@@ -57,7 +57,7 @@ impl ClusterState {
                 .for_each(|it| *it = *boot);
         }
         let mut founding = state.next_founding(bequest);
-        // The new level decides whether the state records this loss.
+        // An old data directory can have a level at which the state would not record this loss.
         state.set_level(founding.level);
         // A deliberate bug that tests the simulation: the survivors take their copies for complete.
         if Bug::TrustSurvivors.is_planted() {
@@ -67,10 +67,8 @@ impl ClusterState {
         } else {
             let end = Lineage(founding.lineage.0.saturating_sub(UNKNOWN_LINEAGES));
             state.map.vbuckets.iter_mut().for_each(|vbucket| vbucket.lineage_end = vbucket.lineage_end.max(end));
-            if founding.level >= Level::LOSSES {
-                let gone = bequest.map.nodes().filter(|(_, node)| bequest.gone.contains(&node.name));
-                gone.for_each(|(id, _)| state.depart(id, MapVersion(founding.index.0)));
-            }
+            let gone = bequest.map.nodes().filter(|(_, node)| bequest.gone.contains(&node.name));
+            gone.for_each(|(id, _)| state.depart(id, MapVersion(founding.index.0)));
             state.doubt(founding.index);
         }
         state.set_ancestry(&bequest.map.ancestry.child(founding));
@@ -124,7 +122,7 @@ impl ClusterState {
             lineage: Lineage(lineage.min(LINEAGE_END.0)),
             period: period.max(earlier_period),
             phase,
-            level: if level >= Level::GENERATIONS { level.max(self.map.level) } else { self.map.level },
+            level: level.max(self.map.level),
         }
     }
 }

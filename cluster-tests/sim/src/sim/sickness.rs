@@ -58,7 +58,7 @@ impl World {
         stalls.due = Some(now.plus(period));
         if now.since(stalls.decided_at) >= REVIEW_PAUSE {
             stalls.decided_at = now;
-            let needs_answers = stalls.health.needs_answers(now, &process.map);
+            let needs_answers = stalls.health.needs_answers(now);
             let answers = if needs_answers { self.stalls_of_peers(at) } else { Vec::new() };
             let process = self.nodes[at].process.as_mut().unwrap();
             if let Some(command) = process.stalls.health.decide(now, &process.map, process.member, &answers) {

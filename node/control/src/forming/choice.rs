@@ -8,7 +8,6 @@ use std::sync::Arc;
 use broky_proto::peer_v1 as pb;
 use broky_proto::planted::Bug;
 use broky_ring::command::Command;
-use broky_ring::level::Level;
 use broky_ring::state::UsedNumbers;
 use thiserror::Error;
 use tokio::task::JoinSet;
@@ -32,7 +31,7 @@ pub enum ResolveError {
     /// No node has ended. Repeat the request when the status still shows that side.
     #[error("no node of this generation has answered, so no other node was ended")]
     KeptSideSilent,
-    /// The other losing nodes have ended. A node of 0.5.0 or older never follows the request.
+    /// The other losing nodes have ended.
     #[error("{} did not end: try again, or stop these nodes and delete their files control-*.redb", .0.join(", "))]
     Unreached(Vec<String>),
 }
@@ -99,10 +98,7 @@ impl Forming {
                     return forming.handle_keep(&request).is_kept;
                 }
                 let call = |mut client: Client| async move { client.keep(request).await };
-                match forming.peers.ask_stranger(&address, call).await {
-                    Ok(answer) => answer.is_kept,
-                    Err(error) => error.is_unknown_call(),
-                }
+                forming.peers.ask_stranger(&address, call).await.is_ok_and(|answer| answer.is_kept)
             }
         };
         side.iter().map(tell).collect::<JoinSet<bool>>().join_all().await.contains(&true)
@@ -124,7 +120,7 @@ impl Forming {
         let used = *lock(&self.abandoned);
         let map = self.node.map();
         // A deliberate bug that tests the simulation: the kept side stays below these numbers.
-        if used.are_below(&map) || map.level() < Level::GENERATIONS || Bug::KeepLowNumbers.is_planted() {
+        if used.are_below(&map) || Bug::KeepLowNumbers.is_planted() {
             return;
         }
         if self.groups.propose(Command::Surpass { used }).await.is_ok() {

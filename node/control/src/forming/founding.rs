@@ -12,8 +12,7 @@
 //! - Its process has found a cluster to join.
 //!
 //! **For a new generation**, each survivor *consents*: it leaves the old group, and remembers the new one. The founder is the
-//! only first voter, so the founding needs no further answer. The survivors and the restarted nodes then join as usual. A founder
-//! of 0.5.0 or older asks for promises instead.
+//! only first voter, so the founding needs no further answer. The survivors and the restarted nodes then join as usual.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,6 +20,7 @@ use std::sync::Arc;
 use broky_proto::id::{ClusterId, MapVersion};
 use broky_proto::peer_v1 as pb;
 use broky_ring::generation::{Ancestry, Founding};
+use broky_ring::loss::Losses;
 use broky_ring::majority::Place;
 use thiserror::Error;
 use tokio::task::JoinSet;
@@ -32,7 +32,7 @@ use crate::ids::generation_id;
 use crate::raft::group::{GroupError, RaftGroup};
 use crate::raft::groups::Promised;
 use crate::raft::ids::{log_id, pb_log_id, random_raft_id};
-use crate::raft::types::{GroupId, LogId, Machine, Peer, RaftId, decode_with_losses};
+use crate::raft::types::{GroupId, LogId, Machine, Peer, RaftId};
 use crate::sync::lock;
 use crate::timing;
 
@@ -201,16 +201,12 @@ impl Forming {
         if self.node.map().version() > MapVersion(request.map_version) {
             return Err(Refusal::Newer);
         }
-        self.note_consent(request, founding);
-        self.groups.leave().await;
-        self.succession.store().await;
-        Ok(())
-    }
-
-    fn note_consent(&self, request: &pb::PromiseRequest, founding: Founding) {
         let pb::Process { name, address, .. } = request.founder.clone().unwrap_or_default();
         tracing::info!(founder = name, generation = %founding.id, "a survivor founds the next generation");
         self.succession.consent(founding, Place { name, address });
+        self.groups.leave().await;
+        self.succession.store().await;
+        Ok(())
     }
 
     /// Checks that this process may take part in a founding.
@@ -239,22 +235,15 @@ impl Forming {
     async fn promise(self: &Arc<Self>, request: &pb::PromiseRequest) -> Result<RaftId, Refusal> {
         let id = generation_id(&request.group).ok_or(Refusal::Malformed)?;
         let cluster = ClusterId::from_bytes(&request.cluster).ok_or(Refusal::Malformed)?;
-        let (seed, losses) = decode_with_losses::<Machine>(&request.seed).ok_or(Refusal::Malformed)?;
+        let (seed, losses) = postcard::from_bytes::<(Machine, Losses)>(&request.seed).or(Err(Refusal::Malformed))?;
         let seed = seed.with_losses(losses);
         let _changing = self.groups.changing.lock().await;
         if let Some(Promised { group, .. }) = self.groups.promised() {
             return if group.id == id { Ok(group.raft_id) } else { Err(Refusal::Promised) };
         }
         self.check_founding(request)?;
-        let ancestry = match postcard::from_bytes(&request.ancestry) {
-            Ok(own_founding) => own_founding,
-            Err(_) if self.node.generation().is_none() => Ancestry::of(id),
-            Err(_) => {
-                let founding = Founding { id, index: seed.state().applied(), ..Founding::default() };
-                self.note_consent(request, founding);
-                self.node.map().ancestry().child(founding)
-            }
-        };
+        // Only the founder of a later generation names an ancestry here. The other survivors consent instead.
+        let ancestry = postcard::from_bytes(&request.ancestry).unwrap_or_else(|_| Ancestry::of(id));
         let raft_id = random_raft_id().map_err(GroupError::System)?;
         let group = match RaftGroup::create(&self.groups, cluster, &ancestry, raft_id, Some(seed)).await {
             Ok(group) => group,

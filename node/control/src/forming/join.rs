@@ -11,7 +11,6 @@ use broky_proto::id::{Incarnation, MapVersion, Member};
 use broky_proto::peer_v1 as pb;
 use broky_proto::planted::Bug;
 use broky_ring::command::Command;
-use broky_ring::generation::Ancestry;
 use broky_ring::level::Level;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::{Addresses, BootId, Zone};
@@ -204,7 +203,7 @@ impl Forming {
     /// process cannot take part in the raft group.
     async fn joined(self: &Arc<Self>, answer: &pb::JoinResponse, id: GroupId, raft: RaftId) -> Option<()> {
         let mut map = ClusterMap::default();
-        map.merge(decode_map(&answer.map, answer.origin.as_ref(), || Ancestry::of(id))?).ok()?;
+        map.merge(decode_map(&answer.map, answer.origin.as_ref())?).ok()?;
         let me = member(&answer.member?);
         let changing = self.groups.changing.lock().await;
         // While the answer was under way, this process may have followed another generation, or left its raft instance.
@@ -287,7 +286,7 @@ impl Forming {
         }
         self.peers.locate(process);
         self.peers.known().meet(process.clone());
-        let is_wanted = |group: &Arc<RaftGroup>| request.group.is_empty() || *request.group == group.id.0;
+        let is_wanted = |group: &Arc<RaftGroup>| *request.group == group.id.0;
         let Some(group) = self.groups.joined().filter(|group| group.is_seeded() && is_wanted(group)) else {
             return answer(pb::Joining::Later);
         };

@@ -5,12 +5,11 @@ use std::sync::Arc;
 use broky_proto::id::{ClusterId, MapVersion};
 use broky_proto::peer_v1 as pb;
 use broky_ring::generation::{Ancestry, Founding, Standpoint};
-use broky_ring::level::Level;
 use broky_ring::majority::Survivor;
 use tokio::task::JoinSet;
 
 use super::Forming;
-use crate::ids::{generation_id, pb_member};
+use crate::ids::pb_member;
 use crate::peer::links::CallError;
 use crate::raft::ids::{log_id, pb_log_id};
 use crate::raft::types::{LogId, RaftId};
@@ -20,7 +19,7 @@ pub(super) struct Met {
     /// The address at which the process has answered.
     pub(super) address: String,
     pub(super) process: pb::Process,
-    /// `None` when the process is in no cluster.
+    /// `None` when the process is in no cluster. An answer of a release that is [too old](super::oldest) may lack it too.
     pub(super) generation: Option<(ClusterId, Ancestry)>,
     pub(super) consents: Vec<Founding>,
     pub(super) answer: pb::MeetResponse,
@@ -28,7 +27,7 @@ pub(super) struct Met {
 
 impl Met {
     pub(super) fn new(address: String, answer: pb::MeetResponse) -> Self {
-        let ancestry = postcard::from_bytes(&answer.ancestry).ok().or(generation_id(&answer.group).map(Ancestry::of));
+        let ancestry = postcard::from_bytes(&answer.ancestry).ok();
         Self {
             address,
             process: answer.me.clone().unwrap_or_default(),
@@ -43,9 +42,8 @@ impl Met {
         let standpoint = Standpoint {
             ancestry,
             consents: &self.consents,
-            has_copies: self.answer.member.is_some() || self.answer.has_saved_copies || self.is_older(),
+            has_copies: self.answer.member.is_some() || self.answer.has_saved_copies,
             has_leader: self.answer.has_leader,
-            is_older: self.is_older(),
         };
         Some((*cluster, standpoint))
     }
@@ -53,10 +51,6 @@ impl Met {
     pub(super) fn survivor(&self) -> Survivor<RaftId, Option<LogId>> {
         let pb::MeetResponse { raft, last, has_leader, .. } = self.answer;
         Survivor { id: RaftId(raft), last: last.map(log_id), has_leader }
-    }
-
-    pub(super) fn is_older(&self) -> bool {
-        Level(self.process.level) < Level::GENERATIONS
     }
 
     pub(super) fn is_at_published_address(&self) -> bool {

@@ -240,7 +240,7 @@ impl Forming {
                 || !cluster_name.is_empty() && cluster_name == self.config.cluster_name)
     }
 
-    /// Asks the node at `address` for its [obstacle](Self::obstacle_to_return). An older release does not tell.
+    /// Asks the node at `address` for its [obstacle](Self::obstacle_to_return).
     pub(crate) async fn ask_obstacle_to_return(self: &Arc<Self>, address: &str) -> Option<Obstacle> {
         if address == self.config.addresses.peer {
             return self.obstacle_to_return().await.map(|reason| Obstacle::NoReturn { reason });
@@ -249,7 +249,6 @@ impl Forming {
         match self.peers.ask(address, timing::CALL * 4, call).await {
             Ok(answer) if answer.obstacle.is_empty() => None,
             Ok(answer) => Some(Obstacle::NoReturn { reason: answer.obstacle }),
-            Err(error) if error.is_unknown_call() => None,
             Err(_) => Some(Obstacle::UnknownReturn),
         }
     }
@@ -341,10 +340,7 @@ impl Forming {
             return Ok(());
         }
         let random = || random().map_err(GroupError::System);
-        let cluster = match others.iter().all(settings::knows_dated_ids) {
-            true => dated_cluster_id(random()?, unix_time()),
-            false => ClusterId(random()?),
-        };
+        let cluster = dated_cluster_id(random()?, unix_time());
         let found = Command::Found {
             cluster: self.config.ancestor.map_or(cluster, |ancestor| ancestor.cluster),
             vbuckets: self.config.vbuckets,

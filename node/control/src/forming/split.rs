@@ -90,24 +90,9 @@ impl Forming {
             return;
         }
         let mut parties = self.side(self.groups.has_leader());
-        for met in rivals {
-            // An older release names no side, and no address for clients.
-            let itself = met.is_older().then(|| pb::Party {
-                generation: met.answer.group.clone(),
-                name: met.process.name.clone(),
-                addresses: Some(pb::Addresses {
-                    client: "HOST:PORT".to_owned(),
-                    peer: met.process.address.clone(),
-                    admin: String::new(),
-                }),
-                has_leader: met.answer.has_leader,
-                cluster: met.answer.cluster.clone(),
-                used: None,
-            });
-            for party in met.answer.side.iter().cloned().chain(itself) {
-                if !parties.contains(&party) {
-                    parties.push(party);
-                }
+        for party in rivals.iter().flat_map(|met| &met.answer.side) {
+            if !parties.contains(party) {
+                parties.push(party.clone());
             }
         }
         self.note_split(parties.clone());

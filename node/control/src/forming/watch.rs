@@ -187,10 +187,7 @@ impl Forming {
     /// Leaves this process's generation for that of `met`, if it may. [`super::join`] then registers the process there.
     async fn follow(self: &Arc<Self>, met: &Met) {
         let Some((_, ancestry)) = &met.generation else { return };
-        let Ok(mut diff) = self.gossip.fetch_map(&met.address, MapVersion(0)).await else { return };
-        if met.is_older() {
-            diff.ancestry = self.node.map().ancestry().child(ancestry.newest());
-        }
+        let Ok(diff) = self.gossip.fetch_map(&met.address, MapVersion(0)).await else { return };
         let mut map = ClusterMap::default();
         if diff.ancestry.id() != ancestry.id() || map.merge(diff).is_err() {
             return;

@@ -2,7 +2,7 @@
 //!
 //! The answer to a join carries the clocks of its sender. So do both messages of each comparison of cluster maps
 //! ([`crate::gossip`]). A cluster with correct wall clocks therefore sends no message for its clock, except when a process
-//! starts. Nodes of version 0.3.0 or older ignore the clocks, and send none.
+//! starts.
 //!
 //! A process without a cluster clock answers with its vote instead. Each such process counts the [`Ballot`] by itself.
 
@@ -182,11 +182,8 @@ impl Gossip {
         Some(pb::ClockVote { cluster: self.node.cluster()?.0.to_vec().into(), cluster_ns, saved_ns })
     }
 
-    /// The vote in a peer's answer. A release before 0.6.0 may never send a clock or a vote, so it counts as agreeing.
+    /// The vote in a peer's answer.
     fn vote_in(&self, answer: pb::PullMapResponse) -> Option<Vote> {
-        if answer.origin.is_none() {
-            return self.clocks.vote();
-        }
         let vote = answer.vote.filter(|it| self.node.cluster().is_some_and(|ours| *it.cluster == ours.0))?;
         Some(Vote { cluster_ns: vote.cluster_ns, saved_ns: vote.saved_ns })
     }

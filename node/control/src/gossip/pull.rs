@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use broky_proto::id::MapVersion;
 use broky_proto::peer_v1 as pb;
-use broky_ring::generation::Ancestry;
 use broky_ring::level::Level;
 use broky_ring::map::{DiffError, MapDiff};
 use thiserror::Error;
@@ -13,7 +12,6 @@ use thiserror::Error;
 use super::Gossip;
 use crate::ids::{member, pb_member};
 use crate::peer::Client;
-use crate::raft::types::decode_with_losses;
 use crate::timing;
 
 /// Why the map could not be pulled.
@@ -44,12 +42,10 @@ impl Gossip {
         Ok(self.node.merge(diff)?)
     }
 
-    /// Gets the changes of a peer's map since a version, whatever its generation. An older release names none, and counts as
-    /// one of this process's generation.
+    /// Gets the changes of a peer's map since a version, whatever its generation.
     pub(crate) async fn fetch_map(self: &Arc<Self>, address: &str, since: MapVersion) -> Result<MapDiff, PullError> {
         let response = self.ask_for_map(address, since).await?;
-        let own = || self.node.map().ancestry().clone();
-        decode_map(&response.diff, response.origin.as_ref(), own).ok_or(PullError::Malformed)
+        decode_map(&response.diff, response.origin.as_ref()).ok_or(PullError::Malformed)
     }
 
     /// Asks a peer for the changes of its map, and exchanges clocks with it.
@@ -79,21 +75,15 @@ pub(crate) fn origin_of(diff: &MapDiff) -> pb::MapOrigin {
     }
 }
 
-/// `assumed` gives the generation when an older release has sent the map.
-pub(crate) fn decode_map(
-    bytes: &[u8],
-    origin: Option<&pb::MapOrigin>,
-    assumed: impl FnOnce() -> Ancestry,
-) -> Option<MapDiff> {
-    let (diff, losses) = decode_with_losses(bytes)?;
-    Some(match origin {
-        Some(origin) => MapDiff {
-            ancestry: postcard::from_bytes(&origin.ancestry).ok()?,
-            level: Level(origin.level),
-            aside: origin.aside.as_ref().map(member),
-            losses,
-            ..diff
-        },
-        None => MapDiff { ancestry: assumed(), ..diff },
+/// Decodes the changes of a map, which its losses follow.
+pub(crate) fn decode_map(bytes: &[u8], origin: Option<&pb::MapOrigin>) -> Option<MapDiff> {
+    let origin = origin?;
+    let (diff, losses) = postcard::from_bytes(bytes).ok()?;
+    Some(MapDiff {
+        ancestry: postcard::from_bytes(&origin.ancestry).ok()?,
+        level: Level(origin.level),
+        aside: origin.aside.as_ref().map(member),
+        losses,
+        ..diff
     })
 }

@@ -88,7 +88,7 @@ async fn keep_deciding(monitor: Arc<Monitor>) {
 
 async fn decide(monitor: &Arc<Monitor>, me: Member) {
     let stalls = &monitor.stalls;
-    let needs_answers = lock(&stalls.health).needs_answers(stalls.now(), &monitor.node.map());
+    let needs_answers = lock(&stalls.health).needs_answers(stalls.now());
     let answers = if needs_answers { ask_peers(monitor, me).await } else { Vec::new() };
     let Some(command) = lock(&stalls.health).decide(stalls.now(), &monitor.node.map(), me, &answers) else { return };
     let steps_aside = matches!(command, Command::SetAside { .. });

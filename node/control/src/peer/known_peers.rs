@@ -87,8 +87,7 @@ impl KnownPeers {
     /// address can be newer than the one in the cluster map, because a restart can change a node's address.
     pub(crate) fn latest(&self, generation: GenerationId, name: &str) -> Option<pb::Process> {
         let met = lock(&self.met);
-        // An older release does not name its generation.
-        let is_member = |process: &pb::Process| *process.generation == generation.0 || process.level == 0;
+        let is_member = |process: &pb::Process| *process.generation == generation.0;
         let named =
             met.values().filter(|it| it.process.name == name && is_member(&it.process) && self.is_recent(it.heard));
         named.max_by_key(|it| it.heard).map(|it| it.process.clone())
@@ -106,6 +105,7 @@ mod tests {
             boot: vec![boot; 16].into(),
             name: "n1".to_owned(),
             address: address.to_owned(),
+            generation: GenerationId::default().0.to_vec().into(),
             ..pb::Process::default()
         };
         // The processes "old" and "new" both belong to the node n1. "new" has the smaller boot id, so this test fails

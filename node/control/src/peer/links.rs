@@ -76,13 +76,6 @@ pub(crate) enum CallError {
     Silent(Duration),
 }
 
-impl CallError {
-    /// Whether the peer has answered that its release lacks the call.
-    pub(crate) fn is_unknown_call(&self) -> bool {
-        matches!(self, Self::Status(status) if status.code() == tonic::Code::Unimplemented)
-    }
-}
-
 impl Peers {
     /// Returns the open connection to `address`, or dials a new one. If dialling takes long, this also starts a search
     /// for a detour, a connection through a third node.

@@ -14,7 +14,6 @@ use broky_ring::majority::REFOUNDING_GAP;
 use broky_ring::member::LogIndex;
 use broky_ring::saved::Ancestor;
 use broky_ring::state::{Bequest, ClusterState};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 openraft::declare_raft_types!(
@@ -65,34 +64,25 @@ pub(crate) struct Peer {
     pub(crate) address: String,
 }
 
-/// An entry of the control log.
+/// An entry of the control log. Stored logs number the variants by their position, so never remove or reorder one.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// The initial state of the raft group. When the log has several `Seed` entries, only the first has an effect.
+    /// An initial state without losses, as earlier releases have written it. Of several seeds, only the first has an effect.
     Seed(Box<Machine>),
     /// A command for the cluster state.
     Command(Command),
     /// A command that registers a process, and the raft id of that process.
     Register { command: Command, raft: RaftId },
-    /// A `Seed` with the losses that its bytes omit. Needs [`Level::LOSSES`].
+    /// The initial state of the raft group, with the losses that its bytes omit.
     SeedWithLosses(Box<Machine>, Losses),
 }
 
 impl Request {
-    /// The entry that gives a raft group this initial state. Below [`Level::LOSSES`], a state has no losses.
+    /// The entry that gives a raft group this initial state.
     pub(crate) fn seed(machine: Machine) -> Self {
         let losses = machine.state.map().losses().clone();
-        match losses == Losses::default() {
-            true => Self::Seed(Box::new(machine)),
-            false => Self::SeedWithLosses(Box::new(machine), losses),
-        }
+        Self::SeedWithLosses(Box::new(machine), losses)
     }
-}
-
-/// Decodes a state or a map, and the losses after it. Older releases write none, and do not read that far.
-pub(crate) fn decode_with_losses<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Losses)> {
-    let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
-    Some((value, if rest.is_empty() { Losses::default() } else { postcard::from_bytes(rest).ok()? }))
 }
 
 /// The outcome of a log entry.

@@ -70,11 +70,11 @@ impl RaftGroup {
     }
 
     /// Raises the cluster's level to the one that `common` finds for all nodes of a map. No registration comes in between.
-    /// Returns false when that level is not higher, or when older nodes could not read the entry.
+    /// Returns false when that level is not higher.
     pub(crate) async fn raise(&self, common: impl Fn(&ClusterMap) -> Option<Level>) -> Result<bool, ProposeError> {
         let higher = || {
             let map = self.replicated.map().borrow().clone();
-            common(&map).filter(|level| *level > map.level() && *level >= Level::GENERATIONS)
+            common(&map).filter(|level| *level > map.level())
         };
         if higher().is_none() {
             return Ok(false);

@@ -6,14 +6,8 @@ use broky_proto::time::Timestamp;
 
 use super::*;
 use crate::health::Health;
-use crate::level::Level;
 
 const CALM: [Duration; 2] = [Duration::ZERO; 2];
-
-fn current(mut cluster: Cluster) -> Cluster {
-    cluster.apply(Command::Raise { level: Level::CURRENT });
-    cluster
-}
 
 fn set_aside(cluster: &mut Cluster, node: u32) -> bool {
     cluster.apply(Command::SetAside { member: cluster.member(node) }) == Outcome::Node(Ok(Effect::Changed))
@@ -35,22 +29,21 @@ fn changes(mut cluster: Cluster, stall_ms: fn(u64) -> u64, answers: fn(u64) -> V
 #[test]
 fn one_pause_in_each_minute_sets_no_node_aside() {
     let stall_ms = |second| if second % 60 == 0 { 990 } else { 20 };
-    assert_eq!(changes(current(Cluster::three(1)), stall_ms, |_| CALM.into()), [0; 0]);
+    assert_eq!(changes(Cluster::three(1), stall_ms, |_| CALM.into()), [0; 0]);
 }
 
 #[test]
 fn node_that_stalls_for_some_seconds_of_each_minute_ends_up_aside() {
     let stall_ms = |second| if second % 60 < 15 { 500 } else { 0 };
-    assert_eq!(changes(current(Cluster::three(1)), stall_ms, |_| CALM.into()), [2, 34, 62, 104, 122]);
+    assert_eq!(changes(Cluster::three(1), stall_ms, |_| CALM.into()), [2, 34, 62, 104, 122]);
 }
 
 #[test]
-fn node_steps_aside_only_beside_a_healthy_majority_of_a_current_cluster() {
-    let changes_with = |answers| changes(current(Cluster::three(1)), |_| 500, answers);
+fn node_steps_aside_only_beside_a_healthy_majority() {
+    let changes_with = |answers| changes(Cluster::three(1), |_| 500, answers);
     assert_eq!(changes_with(|_| CALM.into()), [2]);
     assert_eq!(changes_with(|_| vec![Duration::ZERO, Duration::from_secs(2)]), [0; 0]);
     assert_eq!(changes_with(|_| vec![Duration::ZERO]), [0; 0]);
-    assert_eq!(changes(Cluster::three(1), |_| 500, |_| CALM.into()), [0; 0]);
 }
 
 #[test]
@@ -60,13 +53,13 @@ fn stalling_node_returns_when_its_peers_stall_too_but_not_when_they_are_silent()
         10..100 => Vec::new(),
         _ => vec![Duration::from_secs(5); 2],
     };
-    assert_eq!(changes(current(Cluster::three(1)), |_| 500, answers), [2, 109]);
+    assert_eq!(changes(Cluster::three(1), |_| 500, answers), [2, 109]);
 }
 
 #[test]
 fn process_loses_its_leads_and_only_the_isrs_that_can_spare_it() {
     for (replicas, min_isr, in_sync) in [(3, 2, 2), (3, 3, 3), (2, 1, 2)] {
-        let mut cluster = current(Cluster::of(&["a", "b", "c"], 8, Copies { replicas, min_isr }));
+        let mut cluster = Cluster::of(&["a", "b", "c"], 8, Copies { replicas, min_isr });
         let leads = cluster.leads(1);
         assert!(set_aside(&mut cluster, 1));
         assert!(cluster.state.map().vbuckets().all(|(_, vbucket)| vbucket.isr.len() == in_sync));
@@ -80,7 +73,7 @@ fn process_loses_its_leads_and_only_the_isrs_that_can_spare_it() {
 
 #[test]
 fn only_one_process_is_aside_and_its_successor_is_not() {
-    let mut cluster = current(Cluster::three(1));
+    let mut cluster = Cluster::three(1);
     assert!(set_aside(&mut cluster, 1));
     cluster.fence(1);
     assert!(!set_aside(&mut cluster, 2));

@@ -8,10 +8,10 @@ use crate::level::Level;
 use crate::state::departure::DEPARTED_MAX;
 
 impl Cluster {
-    fn upgraded(names: &[&str]) -> Self {
+    fn with_generation(names: &[&str]) -> Self {
         let mut cluster = Self::of(names, 8, Copies::DEFAULT);
         cluster.state.set_ancestry(&Ancestry::of(GenerationId([1; 16])));
-        cluster.apply(Command::Raise { level: Level::LOSSES });
+        cluster.apply(Command::Raise { level: Level::CURRENT });
         cluster
     }
 
@@ -32,14 +32,14 @@ impl Cluster {
         is_proposed
     }
 
-    fn refound(&mut self, level: Level, gone: &[&str]) {
+    fn refound(&mut self, gone: &[&str]) {
         let gone: Vec<String> = gone.iter().map(|name| (*name).to_owned()).collect();
         self.state = self.state.refounded(&Bequest {
             map: self.state.map(),
             survivors: &[],
             consents: &[],
             gone: &gone,
-            level,
+            level: Level::CURRENT,
             id: GenerationId(u128::from(self.index).to_le_bytes()),
             unix_time: Duration::ZERO,
         });
@@ -58,7 +58,7 @@ impl Cluster {
 
 #[test]
 fn replaced_machine_leaves_once_it_is_evicted_and_has_no_vote() {
-    let mut cluster = Cluster::upgraded(&["a", "b", "c"]);
+    let mut cluster = Cluster::with_generation(&["a", "b", "c"]);
     let member = cluster.member(1);
     cluster.fence(1);
     cluster.register("d");
@@ -73,14 +73,14 @@ fn replaced_machine_leaves_once_it_is_evicted_and_has_no_vote() {
 
 #[test]
 fn dead_node_stays_while_it_has_copies() {
-    let mut cluster = Cluster::upgraded(&["a", "b", "c"]);
+    let mut cluster = Cluster::with_generation(&["a", "b", "c"]);
     let member = cluster.give_up(3);
     assert!(!cluster.leaves(member));
 }
 
 #[test]
 fn dead_node_stays_while_a_vbucket_lacks_a_copy() {
-    let mut cluster = Cluster::upgraded(&["a", "b", "c", "d"]);
+    let mut cluster = Cluster::with_generation(&["a", "b", "c", "d"]);
     let member = cluster.give_up(4);
     cluster.fence(3);
     assert!(!cluster.leaves(member));
@@ -91,24 +91,15 @@ fn dead_node_stays_while_a_vbucket_lacks_a_copy() {
 
 #[test]
 fn departure_does_not_lower_the_number_of_copies() {
-    let mut cluster = Cluster::upgraded(&["a", "b", "c", "d"]);
+    let mut cluster = Cluster::with_generation(&["a", "b", "c", "d"]);
     let member = cluster.give_up(4);
     cluster.apply(Command::Drain { node: NodeId(3), force: false });
     assert!(!cluster.leaves(member));
 }
 
 #[test]
-fn no_node_leaves_beside_an_older_release() {
-    let mut cluster = Cluster::of(&["a", "b", "c", "d"], 8, Copies::DEFAULT);
-    let member = cluster.give_up(4);
-    assert!(!cluster.leaves(member));
-    cluster.refound(Level::SHARING, &["c"]);
-    assert_eq!(cluster.names(), ["a", "b", "c", "d"]);
-}
-
-#[test]
 fn process_that_has_left_returns_only_by_a_registration_and_keeps_its_incarnation() {
-    let mut cluster = Cluster::upgraded(&["a", "b", "c", "d"]);
+    let mut cluster = Cluster::with_generation(&["a", "b", "c", "d"]);
     let member = cluster.give_up(4);
     let mut heard = cluster.state.map().clone();
     assert!(cluster.leaves(member));
@@ -123,8 +114,8 @@ fn process_that_has_left_returns_only_by_a_registration_and_keeps_its_incarnatio
 
 #[test]
 fn node_that_has_left_can_be_drained_and_forgotten() {
-    let mut cluster = Cluster::upgraded(&["a", "b", "c"]);
-    cluster.refound(Level::LOSSES, &["b", "c"]);
+    let mut cluster = Cluster::with_generation(&["a", "b", "c"]);
+    cluster.refound(&["b", "c"]);
     for node in [NodeId(2), NodeId(3)] {
         assert_eq!(cluster.apply(Command::Drain { node, force: false }), Outcome::Node(Ok(Effect::Unchanged)));
         assert_eq!(cluster.apply(Command::Forget { node: NodeId(1) }), Outcome::Node(Err(NodeRefusal::LastNode)));
@@ -135,7 +126,7 @@ fn node_that_has_left_can_be_drained_and_forgotten() {
 
 #[test]
 fn map_remembers_only_the_latest_departures() {
-    let mut cluster = Cluster::upgraded(&["a", "b", "c"]);
+    let mut cluster = Cluster::with_generation(&["a", "b", "c"]);
     for number in 0..=DEPARTED_MAX {
         let node = cluster.register(&number.to_string()).node;
         let member = cluster.give_up(node.0);
@@ -148,8 +139,8 @@ fn map_remembers_only_the_latest_departures() {
 #[test]
 fn lone_survivor_takes_pushes_and_regains_its_copies_with_the_replacements() {
     for names in [&["a", "b", "c"][..], &["a", "b", "c", "d", "e"]] {
-        let mut cluster = Cluster::upgraded(names);
-        cluster.refound(Level::LOSSES, &names[1..]);
+        let mut cluster = Cluster::with_generation(names);
+        cluster.refound(&names[1..]);
         cluster.converge();
         assert!(cluster.all_vbuckets_have(1, 1));
         cluster.register("b");
@@ -161,26 +152,26 @@ fn lone_survivor_takes_pushes_and_regains_its_copies_with_the_replacements() {
 
 #[test]
 fn gone_node_costs_no_survivor_its_place() {
-    let mut cluster = Cluster::upgraded(&["a", "b", "c", "d", "e"]);
+    let mut cluster = Cluster::with_generation(&["a", "b", "c", "d", "e"]);
     let [gone, other_gone, survivor] = cluster.vb().replicas[..] else { unreachable!() };
     // The survivor is out of sync, and its copy is about to move away.
     cluster.fence(survivor.0);
     cluster.apply(Command::Reassign { targets: vec![(VB, Placement(vec![gone, other_gone]))] });
     let names = [gone, other_gone].map(|node| cluster.state.map().name_of(node).to_owned());
-    cluster.refound(Level::LOSSES, &names.each_ref().map(String::as_str));
+    cluster.refound(&names.each_ref().map(String::as_str));
     assert_eq!(cluster.vb().replicas, [survivor]);
 }
 
 #[test]
 fn later_generation_releases_only_a_process_whose_own_generation_has_replaced_its_copies() {
-    let mut cluster = Cluster::upgraded(&["a", "b", "c", "d"]);
+    let mut cluster = Cluster::with_generation(&["a", "b", "c", "d"]);
     let cut_off = cluster.state.map().clone();
     let member = cluster.give_up(4);
     assert!(cluster.leaves(member));
     let mut returned = Cluster { state: cluster.state.clone(), index: cluster.index };
     returned.register("d");
-    cluster.refound(Level::LOSSES, &["c"]);
-    cluster.refound(Level::LOSSES, &[]);
+    cluster.refound(&["c"]);
+    cluster.refound(&[]);
     let map = cluster.state.map();
     assert!(map.has_released("d", &cut_off));
     assert!(!map.has_released("d", returned.state.map()));

@@ -34,9 +34,9 @@ fn kept(map: &ClusterMap) -> Vec<Kept> {
 }
 
 #[test]
-fn entry_that_begins_a_lineage_records_the_loss_unless_older_nodes_apply_it() {
+fn entry_that_begins_a_lineage_records_the_loss_unless_it_is_from_an_old_log() {
     assert_eq!(kept(after_a_loss(Level::LOSSES).state.map()), [Kept::Unknown; 2]);
-    assert_eq!(*after_a_loss(Level::SHARING).state.map().losses(), Losses::default());
+    assert_eq!(*after_a_loss(Level::GENERATIONS).state.map().losses(), Losses::default());
 }
 
 #[test]

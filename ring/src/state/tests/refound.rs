@@ -9,7 +9,7 @@ use crate::command::{Command, Outcome};
 use crate::generation::{Founding, GenerationId};
 use crate::level::Level;
 use crate::member::{Addresses, BootId, Copies, LogIndex, Member, Zone};
-use crate::saved::{Provenance, Trust, generation_to_save};
+use crate::saved::{Provenance, Trust};
 use crate::state::{Bequest, ClusterState, UsedNumbers};
 
 const TODAY: Duration = Duration::from_secs(1_800_000_000);
@@ -102,14 +102,6 @@ fn survivor_that_only_the_gossiped_map_knows_keeps_its_incarnation() {
 }
 
 #[test]
-fn generation_with_an_older_node_keeps_the_first_offsets_of_its_cluster() {
-    let state = founded();
-    let mixed = state.refounded(&Bequest { level: Level::RELEASES, ..bequest(&state, 1, TODAY) });
-    let lineage = mixed.map().vbucket(VBucketId(0)).unwrap().lineage;
-    assert_eq!((mixed.map().level(), mixed.map().first_offset(lineage)), (Level(0), state.map().first_offset(lineage)));
-}
-
-#[test]
 fn kept_side_of_a_split_rises_above_its_descendant_or_sibling_once() {
     let root = founded();
     let abandoned = root.refounded(&bequest(&root, 1, TODAY + Duration::from_secs(9)));
@@ -130,7 +122,7 @@ fn saved_file_counts_only_in_its_generation_and_the_descendants() {
     let child = own.refounded(&bequest(&own, 2, TODAY));
     let sibling = root.refounded(&bequest(&root, 3, TODAY));
     let boot = BootId([1; 16]);
-    let generation = generation_to_save(own.map());
+    let generation = Some(own.map().ancestry().id());
     let file = Provenance { cluster: own.map().cluster(), generation, boots: &[boot] };
     let trusts = [own, child, sibling, root].map(|state| Trust::of(file, state.map(), Some(boot)));
     assert_eq!(trusts, [Trust::Recent, Trust::Recent, Trust::Foreign, Trust::Foreign]);

@@ -84,14 +84,11 @@ async fn pulse(monitor: &Arc<Monitor>, group: &RaftGroup, offer: Offer) -> io::R
     exchange(monitor, &mut followers, &offer.encode()?, sent).await?;
     let quiet = monitor.groups.quiet.begin(&group.raft).ok_or(io::ErrorKind::ResourceBusy)?;
     while !monitor.node.has_ended() {
-        // The pulse's byte says how long the leader waited for all answers in the previous round, in milliseconds and
-        // rounded up. Followers of 0.5.0 and older rely on it.
-        let millis = u8::try_from(sent.elapsed().as_millis() + 1).map_err(|_| io::ErrorKind::TimedOut)?;
         group.note_followed_by_all(sent);
         quiet.note_pulse(sent);
         timing::until_pulse(sent + timing::PULSE).await;
         sent = Instant::now();
-        exchange(monitor, &mut followers, &[millis], sent).await?;
+        exchange(monitor, &mut followers, &[0], sent).await?;
     }
     Err(io::Error::other("this process has to end"))
 }
@@ -120,7 +117,7 @@ async fn exchange(monitor: &Arc<Monitor>, followers: &mut [Follower], bytes: &[u
     let mut outcome = Ok(());
     for follower in followers {
         match timeout_at(now + timing::PULSE_LATE, receive(&mut follower.stream)).await {
-            Ok(Ok(_)) => monitor.evidence.note_heard(follower.member),
+            Ok(Ok(())) => monitor.evidence.note_heard(follower.member),
             Ok(Err(error)) => return Err(error),
             Err(late) => {
                 // The follower may still be reachable through a third node, so search for such a path. A timed-out

@@ -70,14 +70,14 @@ async fn send(stream: &mut Connection, bytes: &[u8]) -> io::Result<()> {
     stream.flush().await
 }
 
-/// Reads a pulse or an answer. Each is one byte, and both sides take turns.
-async fn receive(stream: &mut Connection) -> io::Result<u8> {
+/// Reads a pulse or an answer. Each is one byte of any value, and both sides take turns.
+async fn receive(stream: &mut Connection) -> io::Result<()> {
     // Use a buffer of two bytes, although only one is expected. A read that does not fill its buffer tells tokio that
     // the socket is empty. That saves a system call at the next read.
     let mut bytes = [0; 2];
     match stream.read(&mut bytes).await? {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),
-        1 => Ok(bytes[0]),
+        1 => Ok(()),
         _ => Err(io::ErrorKind::InvalidData.into()),
     }
 }

@@ -34,7 +34,7 @@ struct Stored {
     data: Vec<u8>,
 }
 
-/// Decodes the data of a snapshot. Older releases write less after the state, and do not read the rest.
+/// Decodes the data of a snapshot. Releases before 0.7.0 have stored fewer of the facts that follow the state.
 fn decode(data: &[u8], ancestry: &Ancestry) -> Result<Machine, StoreError> {
     let (mut machine, level, aside, losses): (Machine, Level, Option<Member>, Losses) = unseal(SNAPSHOT, data)
         .or_else(|_| unseal(SNAPSHOT, data).map(|(machine, level, aside)| (machine, level, aside, Losses::default())))
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn losses_pass_through_a_seed_and_a_snapshot_that_older_releases_can_read() {
+    async fn losses_pass_through_a_seed_and_a_snapshot() {
         let found = Command::Found {
             cluster: Default::default(),
             vbuckets: broky_proto::id::VBucketCount::new(2).unwrap(),
@@ -349,9 +349,8 @@ mod tests {
         let store = store();
         let mut machine = MachineStore::load(store.clone(), None).unwrap();
         machine.apply([Entry { log_id: id(1), payload: EntryPayload::Normal(request) }]).await.unwrap();
-        let data = machine.build_snapshot().await.unwrap().snapshot.into_inner();
+        machine.build_snapshot().await.unwrap();
         assert_eq!(*MachineStore::load(store, None).unwrap().replicated.map().borrow().losses(), losses);
-        unseal::<(Machine, Level, Option<Member>)>(SNAPSHOT, &data).unwrap();
     }
 
     #[tokio::test]

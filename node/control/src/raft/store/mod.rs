@@ -268,7 +268,7 @@ impl Store {
         Ok((store, header))
     }
 
-    /// The generation of the raft group. A database of an older release has only its id.
+    /// The generation of the raft group. A database from before 0.6.0 has only its id.
     pub(crate) fn ancestry(&self) -> Result<Ancestry, StoreError> {
         let header: Header = self.meta(HEADER)?.ok_or(StoreError::Value(HEADER))?;
         Ok(self.meta(ANCESTRY)?.unwrap_or_else(|| Ancestry::of(header.group)))
