@@ -5,8 +5,6 @@ use std::time::{Duration, Instant};
 use broky_control::rest;
 use broky_proto::id::MapVersion;
 use broky_ring::command::{BATCH_MAX, Command};
-use broky_ring::level::Level;
-use broky_ring::loss::Loss;
 use broky_ring::map::ClusterMap;
 
 use super::Exchange;
@@ -40,16 +38,9 @@ pub(super) async fn keep_recording(exchange: &Exchange) {
         return;
     }
     let mut maps = exchange.control.map();
-    let mut map = maps.borrow().clone();
     let mut hour = Hour::default();
     loop {
-        let earlier = std::mem::replace(&mut map, maps.borrow_and_update().clone());
-        if earlier.level() < Level::LOSSES {
-            let both = map.vbuckets().zip(earlier.vbuckets());
-            for ((id, vbucket), _) in both.filter(|((_, now), (_, before))| now.lineage != before.lineage) {
-                exchange.facts.losses.add(id, Loss::unknown(vbucket.lineage));
-            }
-        }
+        let map = maps.borrow_and_update().clone();
         if let Some(command) = next_note(exchange, &map).or_else(|| hour.look(Instant::now(), map.losses().hour())) {
             // Only the map shows that a proposal is done, so the next round repeats a failed one.
             let _ = exchange.control.propose(command).await;
@@ -83,7 +74,7 @@ pub(super) async fn until_recorded(exchange: &Exchange) {
 /// The facts that this process knows, and the record lacks.
 fn next_note(exchange: &Exchange, map: &ClusterMap) -> Option<Command> {
     // The calendar clock is aligned when the workers start.
-    if map.level() < Level::LOSSES || !exchange.workers.have_started() {
+    if !exchange.workers.have_started() {
         return None;
     }
     let record = map.losses();

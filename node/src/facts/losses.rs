@@ -1,8 +1,7 @@
 //! The losses that this process has seen itself.
 //!
 //! The cluster's state has the [record of losses](broky_ring::loss). A loss is here from the moment at which a shard has
-//! recovered the vbucket, so the groups of that shard need not wait for raft. While older nodes run, the cluster records
-//! nothing, and the losses wait here for the feature level.
+//! recovered the vbucket, so the groups of that shard need not wait for raft.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -68,8 +68,6 @@ pub(crate) enum Question {
     DeleteGroup(String),
     /// The running recoveries of the node, and the finished ones that the cluster has not recorded.
     Recovery,
-    /// A node of 0.6.0 knows of recent recoveries.
-    RememberRecovered(Vec<serde_json::Value>),
     /// Why the node has recently rejected or dropped data.
     Shortage,
     /// What a stop of the node would save, and its files with data that the cluster may lack.
@@ -157,7 +155,6 @@ impl Admin {
             }
             Question::DeleteGroup(name) => encode(&self.delete_own_group(GroupName::new(&name).ok()?).await),
             Question::Recovery => encode(&self.own_recovery().await?),
-            Question::RememberRecovered(_) => encode(&self.remember_recovered()?),
             Question::Shortage => encode(&self.own_shortages().await?),
             Question::Saving => encode(&self.own_saving().await?),
             Question::Logs => encode(&self.own_logs().await?),

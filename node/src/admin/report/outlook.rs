@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 
 use broky_control::{ClusterStatus, NodeStatus, Side};
 use broky_proto::id::{Member, NodeId};
-use broky_ring::level::Level;
 use broky_ring::map::{ClusterMap, Liveness, VBucket};
 
 use super::recovery::last_loss;
@@ -197,9 +196,8 @@ fn degraded(map: &ClusterMap, cluster: &ClusterStatus, dead: &Names) -> Outlook 
     };
     let effect = effect_on_pushes(cluster);
     let is_needed = |node: &NodeStatus| node.copies > 0 || cluster.raft.voters.contains(&node.name);
-    let will_leave = map.level() >= Level::LOSSES
-        && cluster.under_replicated == 0
-        && !cluster.nodes.iter().any(|node| dead.contains(&node.name) && is_needed(node));
+    let will_leave =
+        cluster.under_replicated == 0 && !cluster.nodes.iter().any(|node| dead.contains(&node.name) && is_needed(node));
     let action = match dead.first() {
         None => "wait, and stop no node meanwhile".to_owned(),
         Some(_) if will_leave => {

@@ -1,16 +1,12 @@
 //! Reports from the cluster's [record of losses](broky_ring::loss).
 //!
 //! The vbuckets of one accident finish one by one. So a node waits until a pause, and then announces their sum as an event.
-//!
-//! While older nodes run, the record stays empty. The status then adds up the recoveries that the nodes report, and counts the
-//! other losses that this process has seen as unknown.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use broky_control::ClusterStatus;
 use broky_proto::id::VBucketId;
-use broky_ring::level::Level;
 use broky_ring::lineage::{first_lineage, founding_time};
 use broky_ring::loss::{Kept, Loss};
 use broky_ring::map::{ClusterMap, Liveness, Node};
@@ -60,14 +56,6 @@ impl Admin {
         self.announce(Kind::Recovered { vbuckets, empty_vbuckets, messages, values });
     }
 
-    /// A node of 0.6.0 knows of a recent recovery. It names no vbuckets, so each one with a past loss counts. `None` while this
-    /// process has no map, and the other node then asks again.
-    pub(super) fn remember_recovered(&self) -> Option<bool> {
-        let map = self.control.map().borrow().clone();
-        past_losses(&map).for_each(|(id, loss)| self.facts.losses.add(id, loss));
-        map.vbucket_count().map(|_| true)
-    }
-
     /// The running recoveries of this node, and the finished ones that the cluster has not recorded.
     pub(super) async fn own_recovery(&self) -> Option<Recovery> {
         let running = Recovery::sum(self.workers.ask_all(ToWorker::Recovery).await?);
@@ -78,7 +66,7 @@ impl Admin {
 
     /// Judges the cluster.
     pub(crate) async fn outlook(self: &Arc<Self>, cluster: &ClusterStatus) -> Outlook {
-        let has_past = past_losses(&self.control.map().borrow()).next().is_some();
+        let has_past = has_had_loss(&self.control.map().borrow());
         let is_asked = |node: &Node| cluster.is_current && node.liveness == Liveness::Alive;
         let (answers, shortages) = tokio::join!(
             self.ask_some::<Recovery>(&Question::Recovery, |node| has_past && is_asked(node), ANSWER_WITHIN),
@@ -89,9 +77,9 @@ impl Admin {
         recovery.finished = finished(&map, self.facts.losses.unrecorded(map.losses()), &recovery);
         let mut outlook = outlook::judge(&map, cluster, &recovery);
         outlook::add_tls_faults(&mut outlook, cluster);
-        // The other states have their own words for missing copies. Nodes before 0.6.0 never answer.
-        if cluster.is_current && cluster.leaderless == 0 && map.level() >= Level::SHARING {
-            outlook::add_silent_holders(&mut outlook, &map, &answering_processes(&map, &shortages));
+        // The other states have their own words for missing copies.
+        if cluster.is_current && cluster.leaderless == 0 {
+            outlook::add_silent_holders(&mut outlook, &map, &answering_processes(&shortages));
         }
         self.add_shortages(&mut outlook, &map, shortages);
         if outlook.data == NOTHING_LOST {
@@ -107,17 +95,14 @@ impl Admin {
 fn finished(map: &ClusterMap, unrecorded: Vec<(VBucketId, Loss)>, answered: &Recovery) -> Recovered {
     let recorded = map.losses().vbuckets();
     let all = recorded.len() + unrecorded.into_iter().filter(|(vbucket, _)| !recorded.contains_key(vbucket)).count();
-    let mut sums =
-        if map.level() < Level::LOSSES { answered.finished } else { Recovered::of(recorded.values().copied()) };
+    let mut sums = Recovered::of(recorded.values().copied());
     let explained = sums.vbuckets.saturating_add(sums.empty_vbuckets).saturating_add(answered.vbuckets as u64);
     sums.unknown_vbuckets = (all as u64).saturating_sub(explained);
     sums
 }
 
-/// The vbuckets that have ever had a loss.
-fn past_losses(map: &ClusterMap) -> impl Iterator<Item = (VBucketId, Loss)> {
-    let lost = map.vbuckets().filter(|(_, vbucket)| vbucket.lineage > first_lineage(map.cluster()));
-    lost.map(|(id, vbucket)| (id, Loss::unknown(vbucket.lineage)))
+fn has_had_loss(map: &ClusterMap) -> bool {
+    map.vbuckets().any(|(_, vbucket)| vbucket.lineage > first_lineage(map.cluster()))
 }
 
 /// The past of a cluster without a recent loss. A new cluster can replace one that has lost everything, and cannot know that.
@@ -125,8 +110,8 @@ fn past(map: &ClusterMap) -> String {
     if let Some(last) = last_loss(map) {
         return last;
     }
-    if past_losses(map).next().is_some() {
-        return "the last loss has no date, because it happened while a release before 0.7.0 ran".to_owned();
+    if has_had_loss(map) {
+        return "the last loss has no date, because it happened before the cluster recorded losses".to_owned();
     }
     let founded = founding_time(map.cluster()).and_then(|time| date(time.as_secs().try_into().ok()?));
     let founded = founded.map(|date| format!(" at {date}")).unwrap_or_default();
@@ -149,6 +134,7 @@ mod tests {
 
     use broky_proto::id::VBucketCount;
     use broky_ring::command::Command;
+    use broky_ring::level::Level;
     use broky_ring::lineage::dated_cluster_id;
     use broky_ring::member::{Copies, LogIndex};
     use broky_ring::state::ClusterState;
@@ -174,7 +160,7 @@ mod tests {
 
     #[test]
     fn report_lasts_a_day_of_elapsed_time_and_then_leaves_its_date() {
-        let mut state = founded(Level::LOSSES);
+        let mut state = founded(Level::CURRENT);
         assert_eq!(past(state.map()), "nothing is lost since the founding at 2027-01-15 08:00:00 UTC");
         state.doubt(LogIndex(10));
         apply(&mut state, Command::NoteLosses { vbuckets: Vec::new(), groups: Vec::new(), unix_s: 1_800_000_060 });
@@ -194,20 +180,9 @@ mod tests {
     }
 
     #[test]
-    fn beside_older_nodes_a_loss_without_a_living_reporter_counts_as_unknown() {
-        let mut state = founded(Level::SHARING);
+    fn loss_from_before_the_record_has_no_date() {
+        let mut state = founded(Level(0));
         state.doubt(LogIndex(10));
-        let old_answer = r#"{"finished":{"empty_vbuckets":1},"reporter":7,"remembered":[]}"#;
-        let sums =
-            finished(state.map(), past_losses(state.map()).collect(), &serde_json::from_str(old_answer).unwrap());
-        assert_eq!(sums, Recovered { empty_vbuckets: 1, unknown_vbuckets: 3, ..Recovered::default() });
         assert!(past(state.map()).starts_with("the last loss has no date"));
-    }
-
-    #[test]
-    fn reminder_of_0_6_0_is_understood() {
-        let old =
-            r#"{"remember_recovered":[{"reporter":18446744073709551615,"sums":{},"shown_for":{"secs":1,"nanos":0}}]}"#;
-        assert!(matches!(serde_json::from_str(old), Ok(Question::RememberRecovered(_))));
     }
 }

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use broky_group::{GroupName, vbucket_of};
 use broky_mqtt::Loss;
-use broky_proto::id::{Member, NodeId};
-use broky_ring::map::{ClusterMap, Node};
+use broky_proto::id::Member;
+use broky_ring::map::ClusterMap;
 use broky_shard::ShardStats;
 use serde::{Deserialize, Serialize};
 
@@ -34,14 +34,12 @@ pub(super) struct NodeShortages {
     signs: Vec<Sign>,
     /// The mean age of the latest evicted values.
     evicted_after_seconds: Option<f64>,
-    /// The process that answers. A node of 0.6.0 does not name it.
+    /// The process that answers.
     process: Option<Member>,
 }
 
-pub(super) fn answering_processes(map: &ClusterMap, answers: &Answers) -> BTreeSet<Member> {
-    let answers: BTreeMap<_, _> = answers.iter().filter_map(|(name, answer)| Some((name, answer.as_ref()?))).collect();
-    let process = |(id, node): (NodeId, &Node)| answers.get(&node.name)?.process.or_else(|| map.alive(id));
-    map.nodes().filter_map(process).collect()
+pub(super) fn answering_processes(answers: &Answers) -> BTreeSet<Member> {
+    answers.iter().filter_map(|(_, answer)| answer.as_ref()?.process).collect()
 }
 
 /// The node's counters at the last look.
