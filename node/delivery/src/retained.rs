@@ -87,8 +87,8 @@ pub struct Retained {
     by_expiry: BTreeSet<(i64, VBucketId, Offset)>,
     /// Takes the place of `by_expiry` for the values with `announce_expiry`.
     announced: BTreeSet<(i64, VBucketId, Offset)>,
-    /// The latest reading of this node's cluster clock. The time in a message is no substitute: older nodes put their wall
-    /// clock there.
+    /// The latest reading of this node's cluster clock. The time in a message is no substitute: a stored message
+    /// can have a wall clock there.
     cluster_ns: i64,
     /// Counts the values that are not in `evictable`.
     tally: Tally,

@@ -29,11 +29,7 @@ pub(super) async fn read_value(
     if is_stale {
         return value_of_copy(session, request).await;
     }
-    match session.value(request.clone()).await {
-        Ok(response) => decode(response),
-        Err(Refusal { code: ErrorCode::Unimplemented, .. }) => value_of_copy(session, request).await,
-        Err(refusal) => Err(refusal),
-    }
+    decode(session.value(request).await?)
 }
 
 fn decode(response: Bytes) -> Result<Option<v1::Message>, Refusal> {
@@ -77,8 +73,5 @@ fn pattern_of(key: &Bytes) -> Bytes {
 }
 
 pub(super) fn unavailable() -> Refusal {
-    Refusal::new(
-        ErrorCode::NotReady,
-        "another node does not send its values: it is unavailable, or has an older version",
-    )
+    Refusal::new(ErrorCode::NotReady, "another node does not send its values: it is unavailable")
 }

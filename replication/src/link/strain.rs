@@ -97,6 +97,6 @@ mod tests {
             !link(STRAIN_PERIOD, 99_000, 99_000).is_much_slower_than(&link(Duration::ZERO, 1_250_000, 0)),
             "uneven shares"
         );
-        assert!(!Strain { reports: None, ..narrow }.is_much_slower_than(&fast), "a node of an older version");
+        assert!(!Strain { reports: None, ..narrow }.is_much_slower_than(&fast), "no report yet");
     }
 }

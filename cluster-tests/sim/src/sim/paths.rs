@@ -27,7 +27,7 @@ impl World {
             return self.send(id, to, Item::Frame(frame));
         };
         let (unacknowledged_bytes, may_share) = match to {
-            // For a quarter of the time, the link behaves as with an older follower, or with workers on several threads.
+            // For a quarter of the time, the link behaves as with workers on several threads.
             Side::Listener => {
                 let is_possible = !(id.0 + self.now().0 / 700_000_000).is_multiple_of(4);
                 (

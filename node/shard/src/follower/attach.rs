@@ -110,7 +110,7 @@ impl Follower<'_> {
         let is_current = lineage == self.cluster.assignment(vbucket).lineage;
         let Some(replica) = self.logs.replicas.at_mut(vbucket).as_mut().filter(|_| is_current) else { return Ok(None) };
         let before = replica.log().clone();
-        // A leader of version 0.4.0 only restarts a log of another lineage.
+        // The leader also restarts an overfilled log, which can still be in an earlier lineage.
         let is_replaced = entry.restart && (entry.replace || before.lineage() != lineage);
         let attachment = match entry.restart {
             true if is_replaced => Attachment::Replace { start: next },

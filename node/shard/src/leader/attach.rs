@@ -99,16 +99,10 @@ impl Leader<'_> {
             return Some(replica.attachment(log));
         }
         let base = self.cluster.base_of(replica.log().lineage());
-        let Some(copy) = &summary.copy else {
-            // A node of version 0.4.0 knows no holes. It gets the values, and the log of this lineage.
-            let restart = Attachment::Restart { start: replica.log().start().max(base) };
-            let attachment = replica.attachment(log);
-            return Some(if attachment.next() > base { attachment } else { restart });
-        };
         // A follower learns of commits late. So its messages of this lineage can be acknowledged, although it knows of no commit.
         let is_electable = is_counted || assignment.eligible.contains(&member);
         let shares_messages = matches!(replica.attachment(log), Attachment::Keep { to } if to > base);
-        match (copy.is_closed, is_counted) {
+        match (is_closed, is_counted) {
             (true, true) if self.has_older_content(vbucket) => None,
             (false, true) => Some(replica.attachment(log)),
             (false, false) if log.high_watermark > base => Some(replica.attachment(log)),

@@ -64,7 +64,6 @@ pub(crate) fn opening_of(history: &History, count: VBucketCount) -> Result<(Open
         Some((vbucket, Range { lineage: Lineage(it.lineage), from, to: Offset(it.to), is_latest: it.is_latest }))
     };
     let ranges: Vec<_> = history.ranges.iter().filter_map(range).collect();
-    // A node of version 0.2.0 asks one worker for the vbuckets of all shards.
     let vbuckets = ranges.iter().map(|(vbucket, _)| *vbucket).collect();
     Ok((Opening::History(key, ranges), vbuckets))
 }

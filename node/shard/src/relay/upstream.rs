@@ -41,9 +41,6 @@ use crate::outbox::Outbox;
 /// When no node relays a needed vbucket for this long, the shard ends the subscriptions to that vbucket. Their clients
 /// then try another node.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// A leader of version 0.2.0 does not say whether skipped offsets hold news for consumer groups. This many skipped
-/// offsets of one vbucket count as news. The progress records that answer one piece of news are far fewer.
-const NEWS_OFFSETS: u64 = 1_024;
 
 /// The state of a *watch*: a request to a vbucket's leader to relay its messages to this shard. The fields are the link
 /// to the leader and the id of the watch.
@@ -87,8 +84,6 @@ pub(crate) struct Upstreams {
     /// Per vbucket: the first tick at which readers have waited for it. Readers wait while no node relays the vbucket
     /// and this node has no in-sync copy. `None` while no reader waits.
     missing_since: VBucketMap<Option<Timestamp>>,
-    /// Per vbucket: the skipped offsets that have not counted as news yet ([`NEWS_OFFSETS`]).
-    unrated: VBucketMap<u64>,
     /// Whether a subscription waits for a vbucket that this node can neither read locally nor from its leader.
     pub(crate) lacks_vbuckets: bool,
     pub(crate) histories: Histories,
@@ -102,7 +97,6 @@ impl Upstreams {
             next_name: 0,
             sources: VBucketMap::new(vbuckets, |_| Source::None),
             missing_since: VBucketMap::new(vbuckets, |_| None),
-            unrated: VBucketMap::new(vbuckets, |_| 0),
             lacks_vbuckets: false,
             histories: Histories::default(),
         }
@@ -139,19 +133,6 @@ impl Upstreams {
             return None;
         }
         cluster.assignment(vbucket).leader.filter(|leader| *leader != me)
-    }
-
-    /// Estimates the news in offsets that a leader of version 0.2.0 has skipped.
-    fn rate(&mut self, spans: &[Span]) -> News {
-        let mut news = News::None;
-        for Span { vbucket, first, end } in spans {
-            let unrated = self.unrated.at_mut(*vbucket);
-            *unrated = unrated.saturating_add(end.since(*first));
-            if *unrated >= NEWS_OFFSETS {
-                (*unrated, news) = (0, News::Some);
-            }
-        }
-        news
     }
 }
 
@@ -413,7 +394,6 @@ impl Relay<'_> {
     pub(crate) fn handle_passed(&mut self, id: UpstreamId, passed: Passed) -> Result<News, PeerError> {
         let news = passed.news();
         let (spans, _) = self.attached_spans(id, &passed.spans.unwrap_or_default())?;
-        let news = if news == News::Unspecified { self.upstreams.rate(&spans) } else { news };
         self.skip_spans(spans);
         Ok(news)
     }

@@ -41,7 +41,6 @@ use bytes::Bytes;
 use super::order::ProducerOrders;
 use super::targets::Groups;
 use crate::ids::{PartId, Ticket};
-use crate::outcome::answer::mark_older_leader;
 use crate::outcome::{Exception, ExceptionKind, PartOutcome, Reply, exception};
 
 /// How long the router keeps resending a message that has a producer id. An attempt that is unanswered at the deadline
@@ -221,12 +220,9 @@ impl Router {
 
     /// Handles the answer of a shard or node. If that target rejected messages because it does not lead their vbucket,
     /// the router resends them.
-    pub fn handle_outcome(&mut self, now: Timestamp, id: PartId, mut outcome: PartOutcome, out: &mut Routed) {
+    pub fn handle_outcome(&mut self, now: Timestamp, id: PartId, outcome: PartOutcome, out: &mut Routed) {
         let Some((_, batch)) = self.unanswered.remove(&id) else { return };
         self.answered(&batch);
-        if batch.push.is_read {
-            mark_older_leader(&mut outcome);
-        }
         let (misdirected, mut rest): (Vec<Exception>, Vec<Exception>) =
             outcome.exceptions.into_iter().partition(|exception| is_misdirected(&exception.kind));
         if batch.is_in_doubt {

@@ -139,16 +139,6 @@ fn source_that_is_behind_gets_cursors_when_it_has_caught_up() {
 }
 
 #[test]
-fn many_offsets_of_an_old_leader_count_as_news() {
-    let mut source = Source::live(OTHER);
-    source.pair.is_old = true;
-    source.pair.push(vec![record("g", "progress/0", 1); 32]);
-    assert_eq!(source.after(LONG), []);
-    source.pair.push(vec![message("other", 1); 1_024]);
-    assert_eq!(source.after(Duration::from_secs(2)), [1_056]);
-}
-
-#[test]
 fn client_gets_no_cursors_for_little_news() {
     let mut pair = Pair::new(MEMORY_BYTES);
     let open = v1::Open { patterns: vec!["job".into()], ..v1::Open::default() };

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use broky_delivery::RelayId;
-use broky_proto::data_v1::{News, to_relay};
 use broky_proto::id::{Member, VBucketCount};
 use broky_proto::relay::{decode_to_owner, decode_to_relay};
 use broky_proto::replicate::{FromLeader, decode_to_follower, decode_to_leader};
@@ -26,8 +25,6 @@ use crate::world::{CLUSTER, push_time, ticket_of};
 pub(crate) struct Pair {
     pub(crate) leader: Shard,
     pub(crate) other: Shard,
-    /// Whether the leader reports no news, like a node of version 0.2.0.
-    pub(crate) is_old: bool,
     /// Whether the other node misses the values that the leader sends apart from the log.
     pub(crate) loses_values: bool,
     /// Whether the leader's relay sends nothing.
@@ -67,7 +64,6 @@ impl Pair {
         Self {
             leader,
             other,
-            is_old: false,
             loses_values: false,
             is_relay_stalled: false,
             synced_keys: Vec::new(),
@@ -203,10 +199,7 @@ impl Pair {
             while !self.is_relay_stalled
                 && let Some(frame) = self.leader.poll_relay(self.relay)
             {
-                let mut frame = decode_to_relay(body(&frame)).unwrap();
-                if let (true, to_relay::Frame::Passed(passed)) = (self.is_old, &mut frame) {
-                    passed.set_news(News::Unspecified);
-                }
+                let frame = decode_to_relay(body(&frame)).unwrap();
                 self.other.handle_to_relay(UpstreamId(0), frame, at_other).unwrap();
             }
             for (_, frame) in std::mem::take(&mut at_leader.to_followers) {

@@ -104,7 +104,7 @@ fn router_of_a_lone_node_divides_requests_only_behind_unsettled_messages() {
 }
 
 #[test]
-fn read_is_resent_after_a_broken_link_but_not_to_a_leader_of_an_older_version() {
+fn read_is_resent_after_a_broken_link() {
     let vbuckets = VBucketCount::new(1).unwrap();
     let mut cluster = Cluster::new(vbuckets, 2, 1);
     let [me, leader] = ["me", "leader"].map(|name| cluster.register(name));
@@ -117,9 +117,4 @@ fn read_is_resent_after_a_broken_link_but_not_to_a_leader_of_an_older_version() 
     router.handle_link_down(NOW, leader, &[], &mut out);
     router.handle_timeout(NOW.plus(Duration::from_secs(1)), &mut out);
     assert_eq!(sent(&mut out), [(0, Target::Node(leader)); 2]);
-
-    reject(&mut router, 2, &mut out);
-    let outcome = out.outcomes.pop().unwrap().outcome;
-    assert_eq!(outcome.clone().into_value().unwrap_err().code, ErrorCode::Unimplemented);
-    assert_eq!(outcome.into_ends().unwrap(), []);
 }

@@ -29,7 +29,7 @@ struct Sharing {
 /// Sends the frames of a stream.
 pub(super) struct Sender {
     own: FrameQueue,
-    /// `None` when the other node is older than 0.5.0.
+    /// `None` when the stream has only its own connection.
     sharing: Option<Arc<Sharing>>,
     /// `None` until the stream is bound.
     wire: Option<Arc<Wire>>,

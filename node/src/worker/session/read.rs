@@ -25,9 +25,6 @@ impl AsRef<[u8]> for Charged {
 
 impl Session {
     /// Reads the retained value of one key. Returns an encoded `ValueResponse`.
-    ///
-    /// # Errors
-    /// With the code `Unimplemented`, the leader has an older version. The caller can then subscribe to the value.
     pub(crate) async fn value(&self, ValueRequest { key_partition, key }: ValueRequest) -> Result<Bytes, Refusal> {
         let request = read::value(key_partition, key.clone())?;
         self.worker.clients.access.check_patterns(&self.user, &[exact_pattern(&key)])?;

@@ -30,7 +30,6 @@ use super::{Leader, Leading};
 use crate::ids::{SessionId, Ticket};
 use crate::logs::block::scan;
 use crate::outbox::Outbox;
-use crate::outcome::answer::NOT_LED;
 use crate::outcome::{Exception, ExceptionKind, PartOutcome, Reply};
 
 /// A leader refuses a read that is not confirmed after this time. A silent follower leaves the ISR earlier.
@@ -49,6 +48,7 @@ const UNCONFIRMED: Rejection = (
     ErrorCode::NotReady,
     "the followers do not confirm the read, so the node may be cut off; `stale` allows an old answer",
 );
+const NOT_LED: Rejection = (ErrorCode::NotLeader, "the node that got the read does not lead the vbucket");
 const TOO_MANY: Rejection = (ErrorCode::Overloaded, "too many reads wait at the leader");
 
 /// The reads that wait at a shard.
