@@ -113,10 +113,10 @@ pub(crate) struct SavedLog {
     has_forgotten: bool,
     /// False while a follower waits for the values below the start of its log. Files of 0.4.0 do not tell.
     #[prost(bool, tag = "8")]
-    pub(crate) has_values: bool,
+    has_values: bool,
     /// See [`LogSummary::synced`]. Files of 0.4.0 do not tell.
     #[prost(uint64, optional, tag = "9")]
-    pub(crate) synced: Option<u64>,
+    synced: Option<u64>,
     /// The first offset of each hole is followed by its end.
     #[prost(uint64, repeated, tag = "10")]
     holes: Vec<u64>,
@@ -220,6 +220,11 @@ impl Sum for Loaded {
 }
 
 impl SavedLog {
+    /// Whether the copy has the values below the start of its log. `None` for a file of 0.4.0, which does not tell.
+    pub(crate) fn has_all_values(&self) -> Option<bool> {
+        self.synced.map(|_| self.has_values)
+    }
+
     fn of(replica: &Replica) -> Self {
         let LogSummary { lineage, start, mut end, mut epochs, holes, synced, is_cut, .. } = replica.summary();
         if Bug::SaveCommittedOnly.is_planted() {

@@ -134,8 +134,7 @@ impl Loader<'_> {
     }
 
     fn add_log(&mut self, id: VBucketId, saved: SavedLog, out: &mut Outbox) -> Option<()> {
-        let has_values = saved.has_values;
-        let is_of_older_release = saved.synced.is_none();
+        let has_values = saved.has_all_values();
         let mut replica = saved.into_replica()?;
         let vbucket = self.map.vbucket(id)?;
         let standing = self.trust.admit(vbucket, self.shard.config.me, replica.log().lineage(), replica.epoch());
@@ -147,7 +146,7 @@ impl Loader<'_> {
                 return Some(());
             }
         }
-        if !(has_values || is_of_older_release && standing == Some(Standing::Complete)) {
+        if !has_values.unwrap_or(standing == Some(Standing::Complete)) {
             self.shard.logs.await_values(id);
         }
         replica.cut(self.survey.start_of(id, replica.log()));
