@@ -38,7 +38,7 @@ pub enum ForwardError {
 }
 
 const TAG_MESSAGES: u8 = 1 << 3 | 2;
-/// No leader has this epoch. So a node that does not know reads rejects their messages, and stores nothing.
+/// No leader has this epoch. So the messages of a read can never be stored.
 const NO_EPOCH: u64 = u64::MAX;
 
 /// Encodes the messages that go to one leader, with a gRPC prefix. `push` lists only these messages.

@@ -39,7 +39,7 @@ pub enum Purpose {
     /// is stable. The connection does not use HTTP/2.
     Pulse,
     /// The small replication frames of all shards, in both directions and in the plain framing. A node dials it only after
-    /// the peer has announced it on a replication stream, so an older node never gets this purpose.
+    /// the peer has announced it on a replication stream.
     Shared,
 }
 

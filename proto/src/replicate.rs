@@ -233,7 +233,7 @@ mod tests {
         }
     }
 
-    /// The block in the generated type, with which releases up to 0.6.0 write and read it.
+    /// The block in the generated type, which defines its format.
     fn generated(block: &ReplicatedBlock) -> Replicated {
         let BlockHeader { runs, origins, has_system, has_retained, has_ttl, is_committed, crc32 } =
             block.header.clone();

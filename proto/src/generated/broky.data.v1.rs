@@ -57,7 +57,7 @@ pub struct AttachVBucket {
     pub vbucket: u32,
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// The memory of the leader's values and records in this vbucket, without evictable values. Older nodes send 0.
+    /// The memory of the leader's values and records in this vbucket, without evictable values.
     #[prost(uint64, tag = "3")]
     pub kept_bytes: u64,
 }
@@ -100,7 +100,6 @@ pub struct Summary {
     /// The follower lacks retained values that are older than its log.
     #[prost(bool, tag = "9")]
     pub lacks_values: bool,
-    /// Unset up to version 0.4.0.
     #[prost(message, optional, tag = "10")]
     pub copy: ::core::option::Option<Copy>,
     /// The follower has no room for `kept_bytes`. Unless commits wait for it, the leader sends nothing, and asks again.
@@ -128,7 +127,7 @@ pub struct Copy {
     /// The log does not reach into the lineage of the follower's map yet.
     #[prost(bool, tag = "4")]
     pub is_closed: bool,
-    /// The log is from a saved file that lacks its oldest messages. Unset up to version 0.6.0.
+    /// The log is from a saved file that lacks its oldest messages.
     #[prost(bool, tag = "5")]
     pub is_cut: bool,
 }
@@ -278,11 +277,9 @@ pub struct Reading {
 pub struct Ping {
     #[prost(uint64, tag = "1")]
     pub seq: u64,
-    /// Retained values that are older than the follower's log. They are in this frame because nodes of earlier versions only
-    /// acknowledge it, and reject frames that they do not know.
+    /// Retained values that are older than the follower's log.
     #[prost(message, repeated, tag = "2")]
     pub values: ::prost::alloc::vec::Vec<Values>,
-    /// Only for a follower whose `Summary` has a `copy`.
     #[prost(message, repeated, tag = "3")]
     pub holes: ::prost::alloc::vec::Vec<Hole>,
 }
@@ -320,18 +317,16 @@ pub struct Ack {
     /// The bytes that the follower's process has received from all leaders. 0 in most acknowledgements.
     #[prost(uint64, tag = "2")]
     pub received_bytes: u64,
-    /// The version of the follower's cluster map. It shows the leader whether the follower can know a newer leader. Older nodes
-    /// send 0.
+    /// The version of the follower's cluster map. It shows the leader whether the follower can know a newer leader.
     #[prost(uint64, tag = "3")]
     pub map_version: u64,
-    /// The newest evictable value for which the follower has no room. The leader evicts its values up to this one. Older nodes
-    /// neither send nor heed it.
+    /// The newest evictable value for which the follower has no room. The leader evicts its values up to this one.
     #[prost(message, optional, tag = "4")]
     pub surplus: ::core::option::Option<Surplus>,
-    /// The shares that lack room at the follower. `surplus` does not apply to the values of a share. Older nodes have no shares.
+    /// The shares that lack room at the follower. `surplus` does not apply to the values of a share.
     #[prost(message, repeated, tag = "5")]
     pub short_shares: ::prost::alloc::vec::Vec<ShortShare>,
-    /// Unset in most acknowledgements of messages without `retain`. Older nodes neither send nor heed it.
+    /// Unset in most acknowledgements of messages without `retain`.
     #[prost(message, optional, tag = "6")]
     pub room: ::core::option::Option<Room>,
 }
@@ -400,7 +395,7 @@ pub struct Forward {
     #[prost(fixed64, tag = "5")]
     pub user: u64,
     /// If not empty, the messages are reads, and these are their leader epochs. `epochs` then has numbers that no leader
-    /// reaches, so that an older node rejects the messages instead of storing them.
+    /// reaches, so that a read can never be stored as a message.
     #[prost(uint64, repeated, tag = "6")]
     pub read_epochs: ::prost::alloc::vec::Vec<u64>,
     /// Around an upgrade from 0.7.0: the producer and the first sequence that an earlier attempt may have had. 0 for none.
@@ -670,7 +665,6 @@ pub struct HistoryRange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum News {
-    /// The owner has version 0.2.0.
     Unspecified = 0,
     None = 1,
     Some = 2,

@@ -68,7 +68,7 @@ pub struct Process {
     /// The IP address and port behind `address`, when that has a host name. Empty: it has none, or the process does not know them.
     #[prost(string, tag = "5")]
     pub socket: ::prost::alloc::string::String,
-    /// The feature level of its release. 0 up to version 0.5.0, which has none of the later fields of this file either.
+    /// The feature level of its release.
     #[prost(uint32, tag = "6")]
     pub level: u32,
     /// Its `--cluster`. Empty: it has none.
@@ -242,7 +242,7 @@ pub struct JoinRequest {
     /// The raft id that it wants.
     #[prost(uint64, tag = "4")]
     pub raft: u64,
-    /// The generation that it wants to join. Up to version 0.5.0: its present group, or empty.
+    /// The generation that it wants to join.
     #[prost(bytes = "bytes", tag = "5")]
     pub group: ::prost::bytes::Bytes,
     /// The boot ids of the earlier processes whose saved copies it has.
@@ -287,7 +287,7 @@ pub struct MapOrigin {
     #[prost(message, optional, tag = "3")]
     pub aside: ::core::option::Option<Member>,
 }
-/// The clocks of a process at one moment. Absent up to version 0.3.0, and until the process has a cluster clock.
+/// The clocks of a process at one moment. Absent until the process has a cluster clock.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Clocks {
     #[prost(bytes = "bytes", tag = "1")]
@@ -368,7 +368,7 @@ pub struct PullMapResponse {
     #[prost(message, optional, tag = "4")]
     pub vote: ::core::option::Option<ClockVote>,
 }
-/// The reading with which a registered process would begin the cluster clock. Absent up to version 0.6.0.
+/// The reading with which a registered process would begin the cluster clock.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClockVote {
     #[prost(bytes = "bytes", tag = "1")]
@@ -974,7 +974,7 @@ pub mod control_client {
                 .insert(GrpcMethod::new("broky.peer.v1.Control", "Report"));
             self.inner.unary(req, path, codec).await
         }
-        /// Asks a process whether its node would find this cluster again after a restart. Since 0.6.0.
+        /// Asks a process whether its node would find this cluster again after a restart.
         pub async fn foresee(
             &mut self,
             request: impl tonic::IntoRequest<super::ForeseeRequest>,
@@ -999,7 +999,7 @@ pub mod control_client {
                 .insert(GrpcMethod::new("broky.peer.v1.Control", "Foresee"));
             self.inner.unary(req, path, codec).await
         }
-        /// An operator has resolved a split against a generation. Its processes delete their control logs, and end. Since 0.6.0.
+        /// An operator has resolved a split against a generation. Its processes delete their control logs, and end.
         pub async fn abandon(
             &mut self,
             request: impl tonic::IntoRequest<super::AbandonRequest>,
@@ -1024,7 +1024,7 @@ pub mod control_client {
                 .insert(GrpcMethod::new("broky.peer.v1.Control", "Abandon"));
             self.inner.unary(req, path, codec).await
         }
-        /// An operator keeps a generation of a split. It continues above the numbers of the other sides. Since 0.6.0.
+        /// An operator keeps a generation of a split. It continues above the numbers of the other sides.
         pub async fn keep(
             &mut self,
             request: impl tonic::IntoRequest<super::KeepRequest>,
@@ -1046,7 +1046,7 @@ pub mod control_client {
                 .insert(GrpcMethod::new("broky.peer.v1.Control", "Keep"));
             self.inner.unary(req, path, codec).await
         }
-        /// A stalling process asks whether its peers stall too. Since 0.6.0.
+        /// A stalling process asks whether its peers stall too.
         pub async fn stalls(
             &mut self,
             request: impl tonic::IntoRequest<super::StallsRequest>,
@@ -1137,22 +1137,22 @@ pub mod control_server {
             &self,
             request: tonic::Request<super::ReportRequest>,
         ) -> std::result::Result<tonic::Response<super::ReportResponse>, tonic::Status>;
-        /// Asks a process whether its node would find this cluster again after a restart. Since 0.6.0.
+        /// Asks a process whether its node would find this cluster again after a restart.
         async fn foresee(
             &self,
             request: tonic::Request<super::ForeseeRequest>,
         ) -> std::result::Result<tonic::Response<super::ForeseeResponse>, tonic::Status>;
-        /// An operator has resolved a split against a generation. Its processes delete their control logs, and end. Since 0.6.0.
+        /// An operator has resolved a split against a generation. Its processes delete their control logs, and end.
         async fn abandon(
             &self,
             request: tonic::Request<super::AbandonRequest>,
         ) -> std::result::Result<tonic::Response<super::AbandonResponse>, tonic::Status>;
-        /// An operator keeps a generation of a split. It continues above the numbers of the other sides. Since 0.6.0.
+        /// An operator keeps a generation of a split. It continues above the numbers of the other sides.
         async fn keep(
             &self,
             request: tonic::Request<super::KeepRequest>,
         ) -> std::result::Result<tonic::Response<super::KeepResponse>, tonic::Status>;
-        /// A stalling process asks whether its peers stall too. Since 0.6.0.
+        /// A stalling process asks whether its peers stall too.
         async fn stalls(
             &self,
             request: tonic::Request<super::StallsRequest>,
