@@ -247,12 +247,17 @@ func await(t *testing.T, what string, condition func() bool) {
 }
 
 func refuseAsNode(w http.ResponseWriter) {
-	http.Error(w, `{"code":"OVERLOADED","reason":"1 connections","retry":true}`, http.StatusServiceUnavailable)
+	http.Error(w, `{"code":"OVERLOADED","cause":"CONNECTION_LIMIT","reason":"full","retry":true}`, http.StatusServiceUnavailable)
+}
+
+func refuseWithoutCause(w http.ResponseWriter) {
+	http.Error(w, `{"code":"OVERLOADED","reason":"full","retry":true}`, http.StatusServiceUnavailable)
 }
 
 func TestWorkerRunsJobWithRoomForOneConnection(t *testing.T) {
 	for _, refuse := range []func(http.ResponseWriter){
 		refuseAsNode,
+		refuseWithoutCause,
 		func(w http.ResponseWriter) { w.WriteHeader(http.StatusTooManyRequests) },
 		func(http.ResponseWriter) { panic(http.ErrAbortHandler) },
 	} {
@@ -264,7 +269,7 @@ func TestWorkerRunsJobWithRoomForOneConnection(t *testing.T) {
 }
 
 func TestBusyWorkerKeepsItsStreamThroughOtherFailures(t *testing.T) {
-	for name, body := range map[string]string{"node": `{"code":"OVERLOADED","reason":"too many reads","retry":true}`, "proxy": ""} {
+	for name, body := range map[string]string{"node": `{"code":"OVERLOADED","cause":"BUSY","reason":"a slow connection","retry":true}`, "proxy": ""} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			node := &tightNode{}

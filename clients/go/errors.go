@@ -155,9 +155,9 @@ func isSilence(failure *Error) bool {
 	return failure.Code == CodeUnreachable && failure.Cause == ""
 }
 
-// lacksRoom reports whether a node has named a limit of connections. Only the text tells it from other overloads.
+// lacksRoom reports whether a node is at a limit of connections. A node of 0.7.0 names no cause, so each of its overloads counts.
 func lacksRoom(failure *Error) bool {
-	return failure.Code == "OVERLOADED" && strings.Contains(failure.Reason, "connection")
+	return failure.Code == "OVERLOADED" && (failure.Cause == "CONNECTION_LIMIT" || failure.Cause == "")
 }
 
 // mayLackRoom reports whether a limit of connections can explain a failure. A node without free files closes the

@@ -2185,11 +2185,11 @@ function isFinal(error) {
 }
 
 /**
- * Whether a node has named a limit of connections. Only the text tells it from other overloads.
+ * Whether a node is at a limit of connections. A node of 0.7.0 names no cause, so each of its overloads counts.
  * @param {BrokyError} error
  */
-function lacksRoom({ code, reason }) {
-  return code === "OVERLOADED" && reason.includes("connection");
+function lacksRoom({ code, cause }) {
+  return code === "OVERLOADED" && (cause === "CONNECTION_LIMIT" || !cause);
 }
 
 /**

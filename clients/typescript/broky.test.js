@@ -11,7 +11,8 @@ import tls from "node:tls";
 import { connect } from "./broky.js";
 
 const REFUSALS = {
-  "a node": (response) => response.writeHead(503).end('{"code":"OVERLOADED","reason":"1 connections","retry":true}'),
+  "a node": (response) => response.writeHead(503).end('{"code":"OVERLOADED","cause":"CONNECTION_LIMIT","reason":"full","retry":true}'),
+  "a node without causes": (response) => response.writeHead(503).end('{"code":"OVERLOADED","reason":"full","retry":true}'),
   "a proxy": (response) => response.writeHead(429).end(),
   "open files": (response) => response.destroy(),
 };
@@ -77,7 +78,7 @@ test("a busy worker makes room for another client, and joins again", async (t) =
 });
 
 const OTHER_FAILURES = {
-  "a busy node": (response) => response.writeHead(503).end('{"code":"OVERLOADED","reason":"too many reads","retry":true}'),
+  "a busy node": (response) => response.writeHead(503).end('{"code":"OVERLOADED","cause":"BUSY","reason":"a slow connection","retry":true}'),
   "a proxy": REFUSALS["a proxy"],
   "a cut": REFUSALS["open files"],
 };

@@ -7,10 +7,11 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use broky_net::tls::{Alert, ClientTls, Stream, is_without_tls};
 use broky_node::LocalToken;
+use broky_proto::error::{CAUSE_METADATA, Cause};
 use broky_shell::connect::{tls, token};
 use broky_shell::runtime::block_on;
 use bytes::Bytes;
-use http::{Method, Request, header};
+use http::{HeaderMap, Method, Request, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
@@ -23,13 +24,18 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// A longer answer is an error: 256 MiB. Each consumer group takes about 1 KiB of a list.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 const TLS_FAILED: &str = "the TLS connection failed";
-/// The beginning of the answer with which a node rejects the header `Host`.
-const FOREIGN_HOST: &str = "the Host header";
 const NO_ADMIN: &str = "this is not the admin port of a node";
 
 pub(crate) struct Answer {
     pub(crate) status: u16,
     pub(crate) body: String,
+    headers: HeaderMap,
+}
+
+impl Answer {
+    fn cause(&self) -> Option<Cause> {
+        Cause::from_name(self.headers.get(CAUSE_METADATA)?.to_str().ok()?)
+    }
 }
 
 /// Sends a GET request, and returns the body. Any status but 200 is an error.
@@ -65,7 +71,7 @@ pub(crate) fn post_json(address: &str, path: &str, body: &str) -> anyhow::Result
 /// retries with that token.
 fn ask(address: &str, method: &Method, path: &str, body: &str, timeout: Duration) -> anyhow::Result<Answer> {
     let answer = ask_with(None, address, method, path, body, timeout)?;
-    match (answer.status == 401).then(|| LocalToken::named_in(&answer.body)).flatten() {
+    match (answer.status == 401).then(|| LocalToken::named_in(&answer.headers)).flatten() {
         Some(token) => ask_with(Some(&token), address, method, path, body, timeout),
         None => Ok(answer),
     }
@@ -92,7 +98,7 @@ fn ask_with(
         outcome => outcome,
     };
     let answer = match as_host(address) {
-        Ok(Answer { status: 403, body }) if body.starts_with(FOREIGN_HOST) => as_host("localhost"),
+        Ok(answer) if answer.cause() == Some(Cause::ForeignHost) => as_host("localhost"),
         outcome => outcome,
     };
     answer.map_err(|error| match error.downcast_ref().map(io::Error::kind) {
@@ -166,13 +172,14 @@ async fn send(
         None => anyhow::Error::new(error).context(NO_ADMIN),
     })?;
     let status = response.status().as_u16();
-    let kind = response.headers().get(header::CONTENT_TYPE);
+    let headers = response.headers().clone();
+    let kind = headers.get(header::CONTENT_TYPE);
     // The error page of a proxy says no more than its status, in many lines.
     if !response.status().is_success() && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/html")) {
-        return Ok(Answer { status, body: format!("a proxy or web server answers {}", response.status()) });
+        return Ok(Answer { status, headers, body: format!("a proxy or web server answers {}", response.status()) });
     }
     let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await.map_err(|error| anyhow!(error))?;
-    Ok(Answer { status, body: String::from_utf8(body.to_bytes().into()).context(NO_ADMIN)? })
+    Ok(Answer { status, headers, body: String::from_utf8(body.to_bytes().into()).context(NO_ADMIN)? })
 }
 
 /// Encodes bytes for use in a URL's path or query.

@@ -110,7 +110,7 @@ pub(crate) fn show_connections_and_values(report: &LoadReport, width: usize) -> 
 }
 
 fn body_of(admin: &str, answer: anyhow::Result<Answer>) -> anyhow::Result<String> {
-    let Answer { status, body } = answer.or_exit(UNAVAILABLE)?;
+    let Answer { status, body, .. } = answer.or_exit(UNAVAILABLE)?;
     match (status, body.trim()) {
         (200, _) => Ok(body),
         (404, "") => Err(fail(FAILED, "this node does not report connections: it is older than 0.6.0")),

@@ -43,9 +43,8 @@ pub(crate) fn seek(args: &ListArgs, name: &str, to: SeekTarget) -> anyhow::Resul
 pub(crate) fn delete(args: &ListArgs, name: &str) -> anyhow::Result<()> {
     let answer = post(&args.admin, &format!("/groups/{}/delete", encode(name))).or_exit(UNAVAILABLE)?;
     let body = accepted(answer, name, "deleted")?;
-    // The node's text names the backlog that the group has dropped. An older node answers only "deleted".
-    let text = body.trim();
-    say!("{name} is deleted{}", text.strip_prefix("deleted").map_or_else(|| format!(": {text}"), str::to_owned));
+    // The node's text begins with "deleted", and names the backlog that the group has dropped.
+    say!("{name} is {}", body.trim());
     Ok(())
 }
 

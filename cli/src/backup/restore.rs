@@ -262,22 +262,26 @@ impl Restore<'_> {
     }
 
     async fn create(&self, name: &str, mut saved: GroupDefinition) -> anyhow::Result<()> {
+        let mut exceeded = None;
         let create = async || {
             loop {
                 let group = self.cluster.client.create_group(name, saved.patterns.clone());
                 let group = group.key_partitions(saved.key_partitions.clone());
                 let group = saved.options.iter().fold(group, |group, (option, value)| group.option(option, value));
                 match group.start(GroupStart::Live).await {
-                    Err(GroupChangeError::LimitExceeded(reason))
-                        if reason.contains(BACKLOG_MAX) && saved.options.remove(BACKLOG_MAX).is_some() =>
-                    {
-                        say!("broky: the group {name} gets the default --backlog-max: {reason}");
+                    // The second attempt shows whether this was the exceeded limit.
+                    Err(GroupChangeError::LimitExceeded(reason)) if saved.options.remove(BACKLOG_MAX).is_some() => {
+                        exceeded = Some(reason);
                     }
                     created => return Ok(created.map(drop)?),
                 }
             }
         };
-        self.cluster.nodes.reach().retry(create).await
+        self.cluster.nodes.reach().retry(create).await?;
+        if let Some(reason) = exceeded {
+            say!("broky: the group {name} gets the default --backlog-max: {reason}");
+        }
+        Ok(())
     }
 
     async fn has_room(&self, name: &str, needed: u64) -> anyhow::Result<bool> {

@@ -331,7 +331,7 @@ impl<'a> Pusher<'a> {
                 let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
                 self.pushed += 1;
                 let error = PushError::MessageTooLarge { bytes, bytes_max: self.message_bytes_max };
-                self.outcomes.refuse(self.number(), &too_large(&error), None);
+                self.outcomes.refuse_too_large(self.number(), &too_large(&error), None);
                 return Ok(());
             }
         };
@@ -373,7 +373,7 @@ impl<'a> Pusher<'a> {
         match pushed {
             Ok(ticket) => self.outcomes.add(self.number(), ticket, &bytes),
             Err(error @ PushError::MessageTooLarge { .. }) => {
-                self.outcomes.refuse(self.number(), &too_large(&error), Some(&bytes));
+                self.outcomes.refuse_too_large(self.number(), &too_large(&error), Some(&bytes));
             }
             Err(error) => return Err(error).or_exit(FAILED),
         }

@@ -84,6 +84,8 @@ enum State {
     Pushed(Ticket),
     /// The message was rejected before it was sent, for this reason.
     Refused(String),
+    /// As `Refused`, because the message exceeds the limit of the nodes.
+    TooLarge(String),
 }
 
 /// Consecutive messages that failed for the same reason. `first` and `last` are their numbers.
@@ -125,9 +127,18 @@ impl<'a> Outcomes<'a> {
     /// Adds a message that was rejected before it was sent. `content` is `None` when the message was too long to be
     /// kept.
     pub(super) fn refuse(&self, number: u64, reason: &impl Display, content: Option<&Bytes>) {
+        self.add_refused(number, State::Refused(reason.to_string()), content);
+    }
+
+    /// Does the same as [`Outcomes::refuse`], and explains the limit of a message's size.
+    pub(super) fn refuse_too_large(&self, number: u64, reason: &impl Display, content: Option<&Bytes>) {
+        self.add_refused(number, State::TooLarge(reason.to_string()), content);
+    }
+
+    fn add_refused(&self, number: u64, state: State, content: Option<&Bytes>) {
         let mut inner = self.inner.borrow_mut();
         inner.refused += 1;
-        inner.add(number, State::Refused(reason.to_string()), content);
+        inner.add(number, state, content);
     }
 
     /// Handles a message that was read from stdin but will not be pushed: writes it to the `--failed` file. `content`
@@ -256,9 +267,10 @@ impl Inner {
                     self.fail(waiting.number, &error);
                 }
             },
-            State::Refused(reason) => {
+            State::Refused(reason) => self.fail(waiting.number, reason),
+            State::TooLarge(reason) => {
                 self.fail(waiting.number, reason);
-                self.explain_limit(reason);
+                self.explain_limit();
             }
         }
         self.keep(waiting.content.as_ref());
@@ -287,7 +299,7 @@ impl Inner {
             PushError::Rejected { retry: false, code, .. } => {
                 self.handle_answer();
                 if *code == broky_client::ErrorCode::MessageTooLarge {
-                    self.explain_limit("the limit");
+                    self.explain_limit();
                 }
             }
             PushError::MessageTooLarge { .. } | PushError::WouldBlock | PushError::Closed => {}
@@ -317,8 +329,8 @@ impl Inner {
         }
     }
 
-    fn explain_limit(&mut self, reason: &str) {
-        if reason.contains("the limit") && !std::mem::replace(&mut self.is_limit_told, true) {
+    fn explain_limit(&mut self) {
+        if !std::mem::replace(&mut self.is_limit_told, true) {
             self.show_run();
             say!(
                 "broky: the limit is the nodes' --message-max. It counts the encoded message: payload, key, key_partition and \

@@ -155,6 +155,15 @@ fn status_takes_the_name_of_a_host() {
 }
 
 #[test]
+fn status_takes_a_name_that_the_node_does_not_know() {
+    let node = ServedNode::start();
+    // The system reads this name as the loopback address, without a lookup.
+    let admin = node.admin.replace("127.0.0.1", "127.1");
+    run(&["status", "--admin", &admin]).with_code(0);
+    node.stop();
+}
+
+#[test]
 fn ready_node_says_so_by_its_exit_code() {
     let node = ServedNode::start();
     assert_eq!(run(&["status", "--ready", "--admin", &node.admin]).with_code(0).stdout, b"ready\n");

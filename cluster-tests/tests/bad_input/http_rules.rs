@@ -129,7 +129,9 @@ async fn full_node_refuses_new_clients_and_serves_the_others() {
     let mut streams = Vec::new();
     loop {
         let mut stream = EventStream::open(node.address(), &target, "").await.unwrap();
-        if stream.next_news().await["code"] == "OVERLOADED" {
+        let news = stream.next_news().await;
+        if news["code"] == "OVERLOADED" {
+            assert_eq!(news["cause"], "CONNECTION_LIMIT");
             break;
         }
         streams.push(stream);

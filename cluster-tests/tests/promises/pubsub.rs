@@ -86,7 +86,9 @@ async fn attempts_with_one_retry_key_store_one_message() {
     let clients = join_all((0..8).map(|_| Client::of(&node))).await;
     let attempts = join_all(clients.iter().map(|client| client.push(order("17", "chair")))).await;
     assert_eq!(attempts.into_iter().filter(|it| !it.as_ref().unwrap()).count(), 1);
-    assert_fails(clients[0].push(order("17", "desk")).await, Code::FailedPrecondition, "RETRY_KEY_REUSED");
+    let reused = clients[0].push(order("17", "desk")).await;
+    assert_eq!(reused.as_ref().unwrap_err().metadata().get("broky-cause").unwrap(), "RETRY_KEY_REUSED");
+    assert_fails(reused, Code::FailedPrecondition, "RETRY_KEY_REUSED");
     assert_fails(clients[0].push(order(&"k".repeat(257), "desk")).await, Code::InvalidArgument, "the limit is 256");
     for bytes in [2 << 20, 5 << 20] {
         assert_fails(clients[0].push(order("18", vec![0; bytes])).await, Code::InvalidArgument, "MESSAGE_TOO_LARGE");

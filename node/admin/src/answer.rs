@@ -15,6 +15,8 @@ pub enum Answer {
     Metrics(String),
     /// A status, and one line of text for people.
     Text(StatusCode, String),
+    /// The same, with a header that tells a program how to repeat the request.
+    Refusal(StatusCode, String, (&'static str, String)),
 }
 
 impl Answer {
@@ -36,6 +38,7 @@ impl IntoResponse for Answer {
             Self::Json(text) => (StatusCode::OK, "application/json", text + "\n"),
             Self::Metrics(text) => (StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", text),
             Self::Text(status, line) => (status, "text/plain; charset=utf-8", line + "\n"),
+            Self::Refusal(status, line, header) => return ([header], Self::Text(status, line)).into_response(),
         };
         (status, [(header::CONTENT_TYPE, kind)], body).into_response()
     }

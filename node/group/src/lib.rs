@@ -63,9 +63,9 @@ mod subscriptions;
 pub use catalog::{Catalog, Definition, RecordsVBucket};
 pub use clock::{Clock, Elapsed, Pause};
 pub use coordinator::{
-    Action, CallId, Coordinator, Deletion, Ends, First, GroupOffsets, GroupReport, Host, MemberReport, NO_SUCH_GROUP,
-    Note, Patterns, Remains, Settings, Starts, Step, Ticket, Weighed, farewell, group_name, has_stored_reader,
-    stored_definitions, stored_gates, vbucket_of,
+    Action, CallId, Coordinator, Deletion, Ends, First, GroupOffsets, GroupReport, Host, MemberReport, Note, Patterns,
+    Remains, Settings, Starts, Step, Ticket, Weighed, farewell, group_name, has_stored_reader, stored_definitions,
+    stored_gates, vbucket_of,
 };
 pub use failure::Failure;
 pub use group::{Glance, Group, Seek, UpdateError};

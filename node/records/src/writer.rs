@@ -173,7 +173,7 @@ impl Backoff {
 pub fn check_committed(outcome: &Result<PushResponse, Refusal>) -> Result<(), Refusal> {
     let response = outcome.as_ref().map_err(Refusal::clone)?;
     let failed = response.outcomes.iter().find(|outcome| outcome.kind() != OutcomeKind::Committed);
-    failed.map_or(Ok(()), |outcome| Err(Refusal::new(outcome.code(), outcome.reason.clone())))
+    failed.map_or(Ok(()), |outcome| Err(Refusal::of_outcome(outcome)))
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ use broky_delivery::Quota;
 use broky_host::permission::may_not_subscribe;
 use broky_net::log_limit::LogLimit;
 use broky_net::tls::Users;
-use broky_proto::error::Refusal;
+use broky_proto::error::{Cause, Refusal};
 use broky_proto::id::UserId;
 use broky_proto::v1::{ErrorCode, Join};
 use bytes::Bytes;
@@ -197,7 +197,7 @@ impl Access {
         // Only a reload repeats this.
         loop {
             let version = self.version();
-            let mut found = self.rules().identify(credential);
+            let mut found = self.rules().identify(credential).map_err(unauthenticated);
             if let Some(token) = token_of(headers).filter(|_| found.is_err()) {
                 if signed::is_signed(token) && !self.rules().signers.is_empty() {
                     found = self.verify(token).await?.map(Arc::new);
@@ -208,7 +208,7 @@ impl Access {
                 }
             }
             if self.version() == version {
-                return found.map_err(|reason| self.refuse(reason));
+                return found.map_err(|refusal| self.note_refused(refusal));
             }
         }
     }
@@ -247,7 +247,7 @@ impl Access {
         verified.await.map_err(|_| shutting_down())
     }
 
-    async fn verify(&self, token: &[u8]) -> Result<Result<User, String>, Refusal> {
+    async fn verify(&self, token: &[u8]) -> Result<Result<User, Refusal>, Refusal> {
         let permit = self.verifiers.clone().acquire_owned().await;
         let rules = self.rules();
         let token = token.to_vec();
@@ -259,11 +259,15 @@ impl Access {
     }
 
     fn refuse(&self, reason: String) -> Refusal {
+        self.note_refused(unauthenticated(reason))
+    }
+
+    fn note_refused(&self, refusal: Refusal) -> Refusal {
         self.refused.fetch_add(1, Ordering::Relaxed);
         if self.complaints.is_due() {
-            tracing::warn!(reason, "a call is refused");
+            tracing::warn!(reason = refusal.reason, "a call is refused");
         }
-        Refusal::new(ErrorCode::Unauthenticated, reason)
+        refusal
     }
 
     /// Whether these credentials still identify this user, with the same permissions and limits.
@@ -324,9 +328,9 @@ impl Access {
             if user.complaints.is_due() {
                 tracing::warn!(user = user.name, max, "a user has too many connections");
             }
-            // The packages for TypeScript and Go recognize this limit by the word "connection".
+            // The packages of 0.7.0 need the word "connection".
             let reason = format!("{} has {max} connections to this node, which is the limit of this user", user.name);
-            Refusal::new(ErrorCode::Overloaded, reason)
+            Refusal::new(ErrorCode::Overloaded, reason).with_cause(Cause::ConnectionLimit)
         })
     }
 
@@ -434,6 +438,10 @@ fn bearer_token(value: &[u8]) -> Option<&[u8]> {
     const SCHEME: &[u8] = b"Bearer ";
     let (scheme, token) = value.split_at_checked(SCHEME.len())?;
     scheme.eq_ignore_ascii_case(SCHEME).then(|| token.trim_ascii())
+}
+
+fn unauthenticated(reason: impl Into<String>) -> Refusal {
+    Refusal::new(ErrorCode::Unauthenticated, reason)
 }
 
 #[cfg(test)]

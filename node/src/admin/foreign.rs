@@ -7,6 +7,7 @@
 //! A page can also post a form directly to this node's address. The browser then names the page in the header `Origin`.
 
 use broky_admin::{Answer, Kind};
+use broky_proto::error::{CAUSE_METADATA, Cause};
 use http::request::Parts;
 use http::{StatusCode, header};
 
@@ -36,7 +37,8 @@ impl Hosts {
                 "the Host header names no host of this node: use its address or TLS, or start it with --allow-host {}",
                 crate::helpers::advertise::split(host).0
             );
-            return Err(Answer::text(StatusCode::FORBIDDEN, reason));
+            let cause = (CAUSE_METADATA, Cause::ForeignHost.name().to_owned());
+            return Err(Answer::Refusal(StatusCode::FORBIDDEN, reason, cause));
         }
         Ok(())
     }

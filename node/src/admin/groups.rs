@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use broky_admin::{Answer, Call};
-use broky_group::{Deletion, First, NO_SUCH_GROUP, group_name};
-use broky_proto::error::{Refusal, Status};
+use broky_group::{Deletion, First, group_name};
+use broky_proto::error::{Cause, NO_SUCH_GROUP, Refusal, Status};
 use broky_proto::system;
 use broky_proto::v1::{self, ErrorCode, GroupAction, JobsAction, JobsRequest, Rights};
 use bytes::Bytes;
@@ -137,9 +137,9 @@ fn all_rights() -> Rights {
     Rights { subscribe: all.clone(), push: all }
 }
 
-fn refused(Refusal { code, reason }: Refusal) -> Answer {
+fn refused(Refusal { code, cause, reason }: Refusal) -> Answer {
     let status = match code.status() {
-        Status::FailedPrecondition if reason.contains(NO_SUCH_GROUP) => StatusCode::NOT_FOUND,
+        Status::FailedPrecondition if cause == Some(Cause::NoSuchGroup) => StatusCode::NOT_FOUND,
         Status::FailedPrecondition | Status::Unimplemented => StatusCode::CONFLICT,
         Status::InvalidArgument | Status::OutOfRange => StatusCode::BAD_REQUEST,
         Status::PermissionDenied | Status::Unauthenticated => StatusCode::FORBIDDEN,

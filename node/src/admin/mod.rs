@@ -15,6 +15,7 @@ pub(crate) mod report;
 mod routes;
 pub(crate) mod token;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Instant, UNIX_EPOCH};
 
@@ -48,8 +49,8 @@ pub(crate) struct Admin {
     pub(crate) client_port: Arc<Port>,
     pub(crate) client_memory: Arc<ClientMemory>,
     pub(crate) admin_port: Arc<Port>,
-    /// The answer to a local caller without an identity, if the node has a [`token`] for such callers.
-    pub(crate) local_refusal: Option<String>,
+    /// The file with the [`token`] for local callers without an identity, if the node has one.
+    pub(crate) token_file: Option<PathBuf>,
     pub(crate) started: Instant,
     pub(crate) journal: Journal,
     pub(crate) facts: Arc<Facts>,
@@ -112,10 +113,8 @@ impl Admin {
         }
         let credential = access.credential(true, caller.certificate.as_deref(), headers);
         // Each local command begins with this refusal, so it does not count as a failed login.
-        if let Some(refusal) =
-            self.local_refusal.as_ref().filter(|_| caller.is_local && credential == Credential::Nothing)
-        {
-            return Err(Answer::text(StatusCode::UNAUTHORIZED, refusal));
+        if let Some(file) = self.token_file.as_ref().filter(|_| caller.is_local && credential == Credential::Nothing) {
+            return Err(token::refusal(file));
         }
         match access.identify(&credential) {
             Ok(user) if user.is_admin => Ok(()),

@@ -59,7 +59,7 @@ fn audit(admin: &Admin, Call { head, query, certificate, client, .. }: &Call) ->
 fn outcome_of(answer: &Answer) -> String {
     match answer {
         Answer::Json(text) | Answer::Metrics(text) => format!("200 {text}"),
-        Answer::Text(status, line) => format!("{} {line}", status.as_u16()),
+        Answer::Text(status, line) | Answer::Refusal(status, line, _) => format!("{} {line}", status.as_u16()),
     }
 }
 

@@ -11,14 +11,17 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{self, Path, PathBuf};
 
+use broky_admin::Answer;
 use broky_net::tls::new_token;
 use broky_net::token::TokenFile;
+use http::{HeaderMap, StatusCode};
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode, utf8_percent_encode};
 
 use crate::config::NodeConfig;
 
 const FILE: &str = "admin.token";
-/// The refusal of a local caller without an identity. The path of the file follows.
-const REFUSAL: &str = "this call has no identity: use the token or certificate of an admin, or be a user who may read ";
+/// In the refusal of a local caller without an identity, this header has the path of the file, percent-encoded.
+const FILE_HEADER: &str = "broky-token-file";
 
 /// The token of a node on this machine.
 pub struct LocalToken {
@@ -29,8 +32,9 @@ pub struct LocalToken {
 impl LocalToken {
     /// Reads the file that a node's refusal names. `None` for another answer, or when this user may not read the file.
     #[must_use]
-    pub fn named_in(refusal: &str) -> Option<Self> {
-        let path = Path::new(refusal.trim_end().strip_prefix(REFUSAL)?);
+    pub fn named_in(refusal: &HeaderMap) -> Option<Self> {
+        let path = percent_decode(refusal.get(FILE_HEADER)?.as_bytes()).decode_utf8().ok()?;
+        let path = Path::new(&*path);
         if !path.ends_with(FILE) || !path.is_file() {
             return None;
         }
@@ -49,15 +53,25 @@ impl LocalToken {
     }
 }
 
-/// Makes the token of the admin port at `listener`, and returns the refusal that names its file. `None` for an open node, or
+/// Makes the token of the admin port at `listener`, and returns its file. `None` for an open node, or
 /// one without a data directory. A failure does not keep the node from serving.
-pub(crate) fn issue(config: &NodeConfig, listener: SocketAddr) -> Option<String> {
+pub(crate) fn issue(config: &NodeConfig, listener: SocketAddr) -> Option<PathBuf> {
     let directory = config.data_dir.as_deref().filter(|_| config.has_identities())?;
     let (token, file) = write(directory, listener)
         .inspect_err(|error| tracing::warn!(%error, "cannot write {FILE}, so local commands need an admin's token"))
         .ok()?;
     config.access.add_admin_token(&token);
-    Some(format!("{REFUSAL}{}", file.display()))
+    Some(file)
+}
+
+/// The refusal of a local caller without an identity. It names the file of the token.
+pub(super) fn refusal(file: &Path) -> Answer {
+    let path = file.to_string_lossy();
+    let reason = format!(
+        "this call has no identity: use the token or certificate of an admin, or be a user who may read {path}"
+    );
+    let header = (FILE_HEADER, utf8_percent_encode(&path, NON_ALPHANUMERIC).to_string());
+    Answer::Refusal(StatusCode::UNAUTHORIZED, reason, header)
 }
 
 fn write(directory: &Path, listener: SocketAddr) -> io::Result<(String, PathBuf)> {

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use broky_net::log_limit::LogLimit;
-use broky_proto::error::Refusal;
+use broky_proto::error::{Cause, Refusal};
 use broky_proto::v1::ErrorCode;
 use tokio::time::Instant;
 
@@ -46,6 +46,11 @@ pub(crate) struct Charge {
     bytes: usize,
 }
 
+/// The refusal at a limit of connections. The packages of 0.7.0 need the word "connection" in `reason`.
+fn no_room(reason: impl Into<String>) -> Refusal {
+    Refusal::new(ErrorCode::Overloaded, reason).with_cause(Cause::ConnectionLimit)
+}
+
 impl ClientMemory {
     pub(crate) fn new(bytes_max: usize) -> Arc<Self> {
         Arc::new(Self { bytes_max, ..Self::default() })
@@ -53,7 +58,7 @@ impl ClientMemory {
 
     pub(crate) fn charge(self: &Arc<Self>, purpose: Purpose, bytes: usize) -> Result<Charge, Refusal> {
         if matches!(purpose, Purpose::Connection) && !self.admits_connection(pressure()) {
-            return Err(Refusal::new(ErrorCode::Overloaded, "this node has no memory for another connection now"));
+            return Err(no_room("this node has no memory for another connection now"));
         }
         let eighths = match purpose {
             Purpose::Connection => 6,
@@ -68,11 +73,7 @@ impl ClientMemory {
         if self.complaints.is_due() {
             tracing::warn!(bytes_max = self.bytes_max, "clients are refused: --connection-memory is full");
         }
-        // The packages for TypeScript and Go recognize this limit by the word "connection".
-        Err(Refusal::new(
-            ErrorCode::Overloaded,
-            "the clients of this node fill its --connection-memory: use another node",
-        ))
+        Err(no_room("the clients of this node fill its --connection-memory: use another node"))
     }
 
     /// Values and queues alone can keep the pressure high. So a few connections still pass, and can drain them.

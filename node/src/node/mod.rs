@@ -130,7 +130,7 @@ impl Node {
             client_port: client_port.clone(),
             client_memory: client_memory.clone(),
             admin_port: Port::admin(),
-            local_refusal: crate::admin::token::issue(&config, admin_address),
+            token_file: crate::admin::token::issue(&config, admin_address),
             started: Instant::now(),
             journal: Journal::default(),
             facts: facts.clone(),

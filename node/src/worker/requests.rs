@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use broky_host::worker::{RequestId, scan_for_owner};
-use broky_proto::error::{CUT_OFF_REASON, Refusal};
+use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, ProducerId, Sequence, VBucketId};
 use broky_proto::v1::{ErrorCode, PushResponse, Restored};
 use broky_proto::wire::{Push, scan_push};
@@ -262,7 +262,7 @@ impl PushTicket {
 
     /// The response of a node that is cut off. The messages can still be stored.
     pub(super) fn unknown(&self) -> PushResponse {
-        self.worker.shard.core().requests.outcomes(self.id).unknown(ErrorCode::NotReady, CUT_OFF_REASON)
+        self.worker.shard.core().requests.outcomes(self.id).cut_off()
     }
 
     fn poll_collector(&mut self, cx: &mut Context<'_>) -> Poll<Collector> {

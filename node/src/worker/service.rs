@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use atomic_refcell::AtomicRefCell;
-use broky_proto::error::{CUT_OFF_REASON, Refusal};
+use broky_proto::error::{CUT_OFF_REASON, Cause, Refusal};
 use broky_proto::id::VBucketId;
 use broky_proto::v1::ErrorCode;
 use broky_proto::wire::Push;
@@ -28,7 +28,7 @@ use crate::threads::Flag;
 
 /// The refusal that ends a call because the node is cut off.
 pub(super) fn cut_off() -> Refusal {
-    Refusal::new(ErrorCode::NotReady, CUT_OFF_REASON)
+    Refusal::new(ErrorCode::NotReady, CUT_OFF_REASON).with_cause(Cause::CutOff)
 }
 
 /// The state of a worker's service, and the wakers of the tasks that wait for its end.

@@ -434,6 +434,9 @@ pub struct ForwardException {
     /// The retained value that a read has found, encoded as an entry of `Delivery.messages`.
     #[prost(bytes = "bytes", tag = "5")]
     pub value: ::prost::bytes::Bytes,
+    /// As in broky.v1.Outcome.
+    #[prost(string, tag = "6")]
+    pub cause: ::prost::alloc::string::String,
 }
 /// The same fields as broky.v1.Position.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

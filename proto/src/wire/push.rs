@@ -162,7 +162,7 @@ impl Push {
                     self.has_conditions |= terms.has_condition();
                     is_timed |= terms.is_scheduled() || terms.evictable;
                 }
-                Err(Refusal { code, reason }) => return self.rejected.push(Rejected { index, code, reason }),
+                Err(Refusal { code, reason, .. }) => return self.rejected.push(Rejected { index, code, reason }),
             }
         }
         let (token, crc32) = fields.token_and_checksum(message);
@@ -226,7 +226,7 @@ impl Push {
             let message = entry.message.of(request);
             let Ok(fields) = Fields::scan(message) else { unreachable!("message {} was scanned before", entry.index) };
             let terms = Some(Terms::of(message, &fields)).filter(Terms::are_binding);
-            let Some(Err(Refusal { code, reason })) = terms.map(|terms| check(message, &fields, terms)) else {
+            let Some(Err(Refusal { code, reason, .. })) = terms.map(|terms| check(message, &fields, terms)) else {
                 return true;
             };
             self.rejected.push(Rejected { index: entry.index, code, reason });

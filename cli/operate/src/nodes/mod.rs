@@ -116,7 +116,7 @@ fn repeat(
 /// The state of the cluster. A node that is starting or cut off knows too little, so its answer is a setback.
 fn current(admin: &str) -> Result<ClusterStatus, Setback> {
     let passing = |words| Setback::Passing(UNAVAILABLE, words);
-    let Answer { status, body } = probe(admin, "/status").map_err(|error| passing(format!("{error:#}")))?;
+    let Answer { status, body, .. } = probe(admin, "/status").map_err(|error| passing(format!("{error:#}")))?;
     match status {
         200 => {}
         400 | 401 | 403 => return Err(Setback::Refused(show_status(admin, status, body.trim()))),

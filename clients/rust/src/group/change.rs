@@ -9,7 +9,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use broky_proto::error::NO_SUCH_GROUP;
 use broky_proto::frame::encode;
 use broky_proto::v1::{self, ConsumeRequest, ErrorCode, GroupAction, JobsAction, consume_request::Request};
 use bytes::Bytes;
@@ -182,9 +181,13 @@ impl GroupChangeBuilder {
     }
 
     pub(crate) async fn delete(self) -> Result<Option<u64>, GroupChangeError> {
-        match ask_coordinator(&self.shared, self.change.group.clone(), Request::Change(self.change)).await {
+        let group = self.change.group.clone();
+        match ask_coordinator(&self.shared, group.clone(), Request::Change(self.change)).await {
             Ok(response) => Ok(Some(response.dropped)),
-            Err(GroupChangeError::Mismatch(reason)) if reason.ends_with(NO_SUCH_GROUP) => Ok(None),
+            Err(GroupChangeError::Mismatch(reason)) => match exists(&self.shared, group).await? {
+                true => Err(GroupChangeError::Mismatch(reason)),
+                false => Ok(None),
+            },
             Err(error) => Err(error),
         }
     }
@@ -196,6 +199,17 @@ impl IntoFuture for GroupChangeBuilder {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.apply())
+    }
+}
+
+/// Whether a group exists. A count of its jobs states nothing about it, so only a missing group is a mismatch.
+async fn exists(shared: &Arc<Shared>, group: String) -> Result<bool, GroupChangeError> {
+    let action = JobsAction::Count.into();
+    let count = v1::JobsRequest { group: group.clone(), action, stale: true, ..v1::JobsRequest::default() };
+    match ask_coordinator(shared, group, Request::Jobs(count)).await {
+        Ok(_) | Err(GroupChangeError::Refused { .. }) => Ok(true),
+        Err(GroupChangeError::Mismatch(_)) => Ok(false),
+        Err(error) => Err(error),
     }
 }
 

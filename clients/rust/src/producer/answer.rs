@@ -4,11 +4,10 @@
 //! This module does no I/O. A message is reported as rejected only when every attempt was answered with a rejection and
 //! no attempt follows. [`super::window`] decides when the producer resends a batch, and when it gives the batch up.
 
-use broky_proto::error::{CONDITION_FAILED, CONDITION_FAILED_REASON};
-use broky_proto::v1::{ErrorCode, Outcome, OutcomeKind, PushResponse};
+use broky_proto::v1::{ErrorCode, OutcomeKind, PushResponse};
 
 use super::batch::Batch;
-use super::error::PushError;
+use super::error::{PushError, has_failed_condition, rejection};
 use super::ticket::Settled;
 
 /// Number of messages with each outcome, since the producer was created.
@@ -83,8 +82,8 @@ pub(super) fn apply(
         batch.is_in_doubt |= is_unknown;
         answer.has_fault |= is_unknown && outcome.retry;
         // A failed condition concerns one message, and must not become the error of others.
-        if is_refused && outcome.cause != CONDITION_FAILED {
-            let refusal = rejected(outcome.code(), &outcome.reason, outcome.retry);
+        if is_refused && !has_failed_condition(outcome) {
+            let refusal = rejection(outcome);
             let is_consequence = outcome.retry && outcome.code() == ErrorCode::OutOfSequence;
             if !is_consequence {
                 *cause = Some(refusal.clone());
@@ -104,12 +103,12 @@ pub(super) fn apply(
             OutcomeKind::Committed => Settled::Committed { duplicate: outcome.duplicate },
             OutcomeKind::Rejected if answer.wants_retry || outcome.retry => continue,
             // A failed condition proves that no attempt is stored.
-            OutcomeKind::Rejected if was_in_doubt && outcome.cause != CONDITION_FAILED => {
+            OutcomeKind::Rejected if was_in_doubt && !has_failed_condition(&outcome) => {
                 let code = outcome.code().name();
                 let words = format!("{code}: {}, after an attempt without an answer", outcome.reason);
                 Settled::Failed(PushError::Unknown { reason: words.into() })
             }
-            OutcomeKind::Rejected => Settled::Failed(rejected(outcome.code(), reason_of(&outcome), false)),
+            OutcomeKind::Rejected => Settled::Failed(rejection(&outcome)),
             OutcomeKind::Unknown if !answer.wants_retry => {
                 let words = format!("{}: {}", outcome.code().name(), outcome.reason);
                 Settled::Failed(PushError::Unknown { reason: words.into() })
@@ -144,15 +143,6 @@ pub(super) fn give_up_part(batch: &mut Batch, rejection: PushError, summary: &mu
     let count = batch.settle_run(batch.part.start, batch.part_messages(), &settled);
     summary.add(&settled, count);
     batch.outcomes.wake();
-}
-
-/// A long response omits reasons, but no cause.
-pub(super) fn reason_of(outcome: &Outcome) -> &str {
-    if outcome.cause == CONDITION_FAILED { CONDITION_FAILED_REASON } else { &outcome.reason }
-}
-
-fn rejected(code: ErrorCode, reason: &str, retry: bool) -> PushError {
-    PushError::Rejected { code, reason: reason.into(), retry }
 }
 
 impl FlushSummary {

@@ -1,11 +1,15 @@
 //! The error of a failed push.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
-use broky_proto::error::CONDITION_FAILED;
+use broky_proto::error::{CONDITION_FAILED_REASON, Cause};
 use broky_proto::limits::BATCH_MESSAGES_MAX;
-use broky_proto::v1::ErrorCode;
+use broky_proto::v1::{ErrorCode, Outcome};
 use thiserror::Error;
+
+/// The reason of every failed condition. Its address stands for the cause, because a new field of [`PushError::Rejected`] would
+/// break the patterns of programs.
+static CONDITION_FAILED: LazyLock<Arc<str>> = LazyLock::new(|| CONDITION_FAILED_REASON.into());
 
 /// Why a message was not committed, or why its outcome is unknown.
 ///
@@ -35,7 +39,7 @@ pub enum PushError {
     /// If `retry` is true, the cause is temporary, and a later push can succeed. A `Producer` reports such a rejection
     /// only after it has retried until the delivery timeout. If `retry` is false, the same message would be rejected
     /// again.
-    #[error("rejected ({}): {reason}", code.cause(reason))]
+    #[error("rejected ({}): {reason}", if self.is_condition_failed() { Cause::ConditionFailed.name() } else { code.name() })]
     Rejected {
         /// The broker's error code. Its meaning is the same in every version.
         code: ErrorCode,
@@ -76,7 +80,7 @@ impl PushError {
     /// Whether `Message::if_absent` or `Message::if_offset` did not hold. Read the value again before you retry.
     #[must_use]
     pub fn is_condition_failed(&self) -> bool {
-        matches!(self, Self::Rejected { code, reason, .. } if code.cause(reason) == CONDITION_FAILED)
+        matches!(self, Self::Rejected { reason, .. } if Arc::ptr_eq(reason, &CONDITION_FAILED))
     }
 
     /// Whether pushing the message again can succeed. After [`PushError::Unknown`] a second push may store a duplicate.
@@ -90,11 +94,39 @@ impl PushError {
     }
 }
 
+/// Whether the node names a failed condition as the cause of an outcome.
+pub(super) fn has_failed_condition(outcome: &Outcome) -> bool {
+    outcome.cause == Cause::ConditionFailed.name()
+}
+
+/// The error of a message that a node has rejected.
+pub(super) fn rejection(outcome: &Outcome) -> PushError {
+    let reason = if has_failed_condition(outcome) { CONDITION_FAILED.clone() } else { outcome.reason.as_str().into() };
+    PushError::Rejected { code: outcome.code(), reason, retry: outcome.retry }
+}
+
 /// The text of [`PushError::MessageTooLarge`].
 fn exceeded_limit(bytes: usize, bytes_max: usize) -> String {
     if bytes > bytes_max {
         format!("{bytes} encoded bytes; the limit is {bytes_max}")
     } else {
         format!("the batch has more than {BATCH_MESSAGES_MAX} messages")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_cause_makes_a_failed_condition() {
+        let error = |cause: &str, reason: &str| {
+            let code = ErrorCode::SequenceTooLow.into();
+            rejection(&Outcome { code, cause: cause.to_owned(), reason: reason.to_owned(), ..Outcome::default() })
+        };
+        let failed = error("CONDITION_FAILED", "too many reasons to list");
+        assert!(failed.clone().is_condition_failed());
+        assert_eq!(failed.to_string(), format!("rejected (CONDITION_FAILED): {CONDITION_FAILED_REASON}"));
+        assert!(!error("", CONDITION_FAILED_REASON).is_condition_failed());
     }
 }

@@ -10,8 +10,8 @@ use broky_proto::v1::{Acks, ErrorCode, OutcomeKind, PushResponse};
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::answer::{check_coverage, reason_of};
-use super::error::PushError;
+use super::answer::check_coverage;
+use super::error::{PushError, rejection};
 use super::ticket::{Outcomes, Receipt, Settled, Ticket};
 use crate::client::Shared;
 use crate::encode::{Encoder, Options, finish_request};
@@ -111,13 +111,12 @@ fn results(messages: usize, response: PushResponse) -> Result<Results, PushError
     let outcomes = Arc::new(Outcomes::default());
     outcomes.add_positions(response.positions);
     for outcome in response.outcomes {
-        let reason: Arc<str> = reason_of(&outcome).into();
         let settled = match outcome.kind() {
             OutcomeKind::Committed => Settled::Committed { duplicate: outcome.duplicate },
             OutcomeKind::Rejected => {
-                Settled::Failed(PushError::Rejected { code: outcome.code(), reason, retry: outcome.retry })
+                Settled::Failed(rejection(&outcome))
             }
-            OutcomeKind::Unknown | OutcomeKind::Unspecified => Settled::Failed(PushError::Unknown { reason }),
+            OutcomeKind::Unknown | OutcomeKind::Unspecified => Settled::Failed(PushError::Unknown { reason: outcome.reason.into() }),
         };
         outcomes.settle(outcome.first, outcome.count, messages, &settled);
     }

@@ -79,7 +79,7 @@ impl Responses {
         bearer: Option<Bearer>,
     ) -> Result<Self, CallError> {
         let status = status::from_head(response.status(), response.headers());
-        let is_ended = note_rejection(status, bearer.as_ref()).transpose()?.is_some();
+        let is_ended = note_rejection(status, response.headers(), bearer.as_ref()).transpose()?.is_some();
         bearer.iter().for_each(Bearer::note_accepted);
         let is_covered = response.headers().contains_key(HEARTBEATS_HEADER);
         Ok(Self {
@@ -112,7 +112,7 @@ impl Responses {
                     }
                     Err(frame) => {
                         let trailers = frame.into_trailers().unwrap_or_default();
-                        self.end(note_rejection(status::from_headers(&trailers), self.bearer.as_ref()))?;
+                        self.end(note_rejection(status::from_headers(&trailers), &trailers, self.bearer.as_ref()))?;
                     }
                 },
                 Some(Err(error)) => return Poll::Ready(Some(Err(CallError::Connection(error.to_string())))),
@@ -134,9 +134,9 @@ impl Responses {
 }
 
 /// Tells the token of the connection about an error, which may become retryable there.
-fn note_rejection(mut status: Option<Result<(), CallError>>, bearer: Option<&Bearer>) -> Option<Result<(), CallError>> {
+fn note_rejection(mut status: Option<Result<(), CallError>>, headers: &http::HeaderMap, bearer: Option<&Bearer>) -> Option<Result<(), CallError>> {
     if let (Some(Err(error)), Some(bearer)) = (&mut status, bearer) {
-        bearer.handle_error(error);
+        bearer.handle_error(error, status::cause_of(headers));
     }
     status
 }

@@ -1,4 +1,5 @@
-//! Reads how a gRPC call ended, from the headers `grpc-status` and `grpc-message` and from broky's own `broky-code`.
+//! Reads how a gRPC call ended, from the headers `grpc-status` and `grpc-message` and from broky's own `broky-code` and
+//! `broky-cause`.
 //!
 //! A proxy can answer in the node's place, without these headers. Its HTTP status then decides whether to retry.
 //!
@@ -6,7 +7,7 @@
 
 use std::time::Duration;
 
-use broky_proto::error::CODE_METADATA;
+use broky_proto::error::{CAUSE_METADATA, CODE_METADATA, Cause};
 use broky_proto::frame::FrameError;
 use broky_proto::v1::ErrorCode;
 use http::header::CONTENT_TYPE;
@@ -152,10 +153,17 @@ pub(super) fn from_headers(headers: &HeaderMap) -> Option<Result<(), CallError>>
     let mut message = bounded(&percent_decode(text("grpc-message")));
     // Remove a prefix such as "DENIED: ", because `CallError` prints the code itself. Nodes add this prefix for clients
     // that show only `grpc-message`.
-    if let Some((_, reason)) = message.split_once(": ").filter(|(name, reason)| *name == code.cause(reason)) {
+    let is_name = |name: &str| name == code.name() || Cause::from_name(name).is_some();
+    if let Some((_, reason)) = message.split_once(": ").filter(|(name, _)| is_name(name)) {
         message = reason.to_owned();
     }
     Some(Err(CallError::Refused { status, code, message }))
+}
+
+/// The cause of a failed call. A node of 0.7.0 has its name only at the start of `grpc-message`.
+pub(super) fn cause_of(headers: &HeaderMap) -> Option<Cause> {
+    let field = headers.get(CAUSE_METADATA).or_else(|| headers.get("grpc-message"))?;
+    Cause::from_name(field.to_str().ok()?.split(':').next()?)
 }
 
 /// Cuts a text that is longer than [`TEXT_BYTES_MAX`].
@@ -202,6 +210,14 @@ mod tests {
         ]));
         let words = refused.unwrap().unwrap_err().to_string();
         assert_eq!(words, "refused by the node with status 7 (DENIED): feed may not push");
+    }
+
+    #[test]
+    fn cause_is_a_name_and_never_a_reason() {
+        let cause = |pairs| cause_of(&headers(pairs));
+        assert_eq!(cause(&[("broky-cause", "TOKEN_EXPIRED"), ("grpc-message", "late")]), Some(Cause::TokenExpired));
+        assert_eq!(cause(&[("grpc-message", "TOKEN_EXPIRED: late")]), Some(Cause::TokenExpired));
+        assert_eq!(cause(&[("grpc-message", "UNAUTHENTICATED: the token has expired")]), None);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use broky_net::token::TokenFile;
-use broky_proto::error::TOKEN_EXPIRED_REASON;
+use broky_proto::error::Cause;
 use broky_proto::v1::ErrorCode;
 use http::HeaderValue;
 use thiserror::Error;
@@ -122,11 +122,11 @@ impl Bearer {
     }
 
     /// Makes the rejection of an outdated token retryable. A token that was wrong from its start stays an error.
-    pub(super) fn handle_error(&self, error: &mut CallError) {
-        let CallError::Refused { status, code: ErrorCode::Unauthenticated, message } = error else { return };
+    pub(super) fn handle_error(&self, error: &mut CallError, cause: Option<Cause>) {
+        let CallError::Refused { status, code: ErrorCode::Unauthenticated, .. } = error else { return };
         let is_first = !self.issued.was_rejected.swap(true, Relaxed);
         let was_accepted = self.issued.was_accepted.load(Relaxed);
-        if (was_accepted || message == TOKEN_EXPIRED_REASON) && !self.is_present() {
+        if (was_accepted || cause == Some(Cause::TokenExpired)) && !self.is_present() {
             *status = RENEWAL_STATUS;
             if is_first && !was_accepted {
                 tracing::warn!("a fresh token has already expired: compare the clocks");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use broky_proto::error::Refusal;
+use broky_proto::error::{Cause, NO_SUCH_GROUP, Refusal};
 use broky_proto::id::{Epoch, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::ErrorCode;
@@ -54,6 +54,10 @@ impl Context<'_> {
 
     pub(super) fn refusal(&self, code: ErrorCode, reason: impl Into<String>) -> Refusal {
         refusal(code, &self.site.name, reason.into())
+    }
+
+    pub(super) fn no_such_group(&self) -> Refusal {
+        self.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP).with_cause(Cause::NoSuchGroup)
     }
 
     pub(super) fn note(&mut self, note: Note) {

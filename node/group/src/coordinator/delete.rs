@@ -16,7 +16,7 @@ use super::records::{Records, records_of, removal_of};
 use super::running::Running;
 use super::slot::Slot;
 use super::store::{Batch, backoff};
-use super::{Coordinator, Host, NO_SUCH_GROUP, Step};
+use super::{Coordinator, Host, Step};
 use crate::group::Group;
 use crate::options::GroupName;
 
@@ -105,7 +105,7 @@ impl Asker {
                 cx.out.push(Action::Respond(call, frame::encode(&response)));
                 None
             }
-            Deletion::Unknown => Some(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP)),
+            Deletion::Unknown => Some(cx.no_such_group()),
             Deletion::InUse { members } => Some(cx.refusal(
                 ErrorCode::GroupMismatch,
                 format!("the group has members; stop them first: {}", members.join(", ")),

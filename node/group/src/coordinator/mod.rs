@@ -47,7 +47,6 @@ mod trail;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-pub use broky_proto::error::NO_SUCH_GROUP;
 use broky_proto::error::Refusal;
 use broky_proto::limits::MESSAGE_BYTES_MAX;
 use broky_proto::time::Timestamp;

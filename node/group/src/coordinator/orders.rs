@@ -306,6 +306,6 @@ fn result_of(outcome: JobOutcome, offset: Offset) -> JobResult {
     JobResult { outcome: outcome.into(), offset: offset.0, ..JobResult::default() }
 }
 
-fn rejection(Refusal { code, reason }: Refusal) -> JobResult {
+fn rejection(Refusal { code, reason, .. }: Refusal) -> JobResult {
     JobResult { outcome: JobOutcome::Rejected.into(), code: code.into(), reason, ..JobResult::default() }
 }

@@ -18,7 +18,7 @@ use super::current::Currency;
 use super::jobs_request::JobsAsked;
 use super::room::{check_backlog_max, check_share};
 use super::store::Batch;
-use super::{Host, NO_SUCH_GROUP, Patterns};
+use super::{Host, Patterns};
 use crate::group::Group;
 use crate::members::{Held, Join, JoinError, MemberId, WEIGHT_MAX};
 use crate::options::{GroupName, NameError, OptionError, Options, Stated, WhenFull};
@@ -164,7 +164,7 @@ impl Asked {
     /// The options with which this request creates its group.
     pub(super) fn define(&self, cx: &Context<'_>) -> Result<Options, Refusal> {
         if !self.may_create() {
-            return Err(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP));
+            return Err(cx.no_such_group());
         }
         let (stated, rights) = match self {
             Self::Join(joining) => (&joining.join.options, &joining.rights),

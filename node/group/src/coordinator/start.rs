@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use broky_proto::error::{NO_SUCH_GROUP, Refusal};
+use broky_proto::error::Refusal;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{ErrorCode, PushResponse};
 use broky_records::Loader;
@@ -97,7 +97,7 @@ impl Loading {
             return Ok(Some(self.create(cx, options, Start::Earliest, true, found)));
         }
         let definition = first_definition(cx, waiting);
-        let (options, is_lost) = definition.ok_or_else(|| cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP))?;
+        let (options, is_lost) = definition.ok_or_else(|| cx.no_such_group())?;
         let start = if is_lost { Start::Earliest } else { options.start() };
         Ok(Some(self.create(cx, options, start, false, found)))
     }

@@ -10,7 +10,7 @@ pub(crate) mod reason;
 
 use std::collections::BTreeSet;
 
-use broky_proto::error::{CONDITION_FAILED, CONDITION_FAILED_REASON};
+use broky_proto::error::{CUT_OFF_REASON, Cause};
 use broky_proto::v1::{self, ErrorCode, OutcomeKind};
 use broky_proto::wire::{Push, Rejected};
 use broky_replication::Append;
@@ -149,12 +149,15 @@ impl Collector {
         PartOutcome { messages, exceptions: self.exceptions, positions: self.positions }
     }
 
-    /// A response with the outcomes so far, in which the others are unknown. Only its position shows that a message is committed.
+    /// The response of a node that is cut off: the outcomes so far, and the others as unknown. Only its position shows that a
+    /// message is committed.
     #[must_use]
-    pub fn unknown(&self, code: ErrorCode, reason: &'static str) -> v1::PushResponse {
+    pub fn cut_off(&self) -> v1::PushResponse {
         let stored = self.positions.iter().flat_map(|position| position.first..position.first + position.count);
         let known: BTreeSet<u32> = stored.chain(self.exceptions.iter().map(|exception| exception.index)).collect();
-        let unknown = |index| Exception { index, kind: ExceptionKind::Unknown { code, reason: Reason::Fixed(reason) } };
+        let reason = Reason::Caused(Cause::CutOff, CUT_OFF_REASON);
+        let kind = ExceptionKind::Unknown { code: ErrorCode::NotReady, reason };
+        let unknown = |index| Exception { index, kind: kind.clone() };
         let mut exceptions = self.exceptions.clone();
         exceptions.extend((0..self.messages).filter(|index| !known.contains(index)).map(unknown));
         Self { exceptions, positions: self.positions.clone(), ..*self }.into_response()
@@ -218,12 +221,15 @@ fn push_committed(outcomes: &mut Vec<v1::Outcome>, first: u32, end: u32) {
 
 fn push_exception(outcomes: &mut Vec<v1::Outcome>, Exception { index, kind }: Exception, reasons_bytes: &mut usize) {
     let (outcome, code, reason) = match &kind {
-        ExceptionKind::Duplicate | ExceptionKind::Found(_) => (OutcomeKind::Committed, ErrorCode::Unspecified, ""),
-        ExceptionKind::Rejected { code, reason } => (OutcomeKind::Rejected, *code, &**reason),
-        ExceptionKind::Unknown { code, reason } => (OutcomeKind::Unknown, *code, &**reason),
+        ExceptionKind::Duplicate | ExceptionKind::Found(_) => {
+            (OutcomeKind::Committed, ErrorCode::Unspecified, &Reason::Fixed(""))
+        }
+        ExceptionKind::Rejected { code, reason } => (OutcomeKind::Rejected, *code, reason),
+        ExceptionKind::Unknown { code, reason } => (OutcomeKind::Unknown, *code, reason),
     };
     let duplicate = outcome == OutcomeKind::Committed;
-    let cause = if reason == CONDITION_FAILED_REASON { CONDITION_FAILED } else { "" };
+    let cause = reason.cause().map_or("", Cause::name);
+    let reason: &str = reason;
     let shown = if duplicate || *reasons_bytes < REASONS_BYTES_MAX { reason } else { REASON_OMITTED };
     if let Some(last) = outcomes.last_mut()
         && last.first + last.count == index
@@ -261,12 +267,13 @@ mod tests {
     fn early_response_keeps_the_known_outcomes() {
         let positions = vec![v1::Position { first: 1, count: 2, ..v1::Position::default() }];
         let collector = Collector { messages: 5, missing: 2, positions, ..Collector::new(&push(1)) };
-        let outcomes = collector.unknown(ErrorCode::NotReady, "cut").outcomes;
+        let outcomes = collector.cut_off().outcomes;
         let kinds: Vec<_> = outcomes.iter().map(|it| (it.kind(), it.count, it.retry)).collect();
         assert_eq!(
             kinds,
             [(OutcomeKind::Rejected, 1, false), (OutcomeKind::Committed, 2, false), (OutcomeKind::Unknown, 2, true)]
         );
+        assert_eq!(outcomes[2].cause, "CUT_OFF");
     }
 
     fn duplicates(indices: &[u32]) -> PartOutcome {

@@ -3,6 +3,8 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use broky_proto::error::{CONDITION_FAILED_REASON, Cause};
+
 /// Why a message is not committed, as text for people. A clone allocates nothing, because one request can have tens of
 /// thousands of messages with the same reason.
 #[derive(Clone, Debug)]
@@ -11,6 +13,19 @@ pub enum Reason {
     Fixed(&'static str),
     /// A text that was built at run time.
     Shared(Arc<str>),
+    /// A constant text, with the cause that programs act on.
+    Caused(Cause, &'static str),
+}
+
+impl Reason {
+    pub(crate) const CONDITION_FAILED: Self = Self::Caused(Cause::ConditionFailed, CONDITION_FAILED_REASON);
+
+    pub(crate) fn cause(&self) -> Option<Cause> {
+        match self {
+            Self::Fixed(_) | Self::Shared(_) => None,
+            Self::Caused(cause, _) => Some(*cause),
+        }
+    }
 }
 
 impl Deref for Reason {
@@ -18,7 +33,7 @@ impl Deref for Reason {
 
     fn deref(&self) -> &str {
         match self {
-            Self::Fixed(text) => text,
+            Self::Fixed(text) | Self::Caused(_, text) => text,
             Self::Shared(text) => text,
         }
     }
@@ -26,7 +41,8 @@ impl Deref for Reason {
 
 impl PartialEq for Reason {
     fn eq(&self, other: &Self) -> bool {
-        std::ptr::eq::<str>(&**self, &**other) || **self == **other
+        let has_same_text = std::ptr::eq::<str>(&**self, &**other) || **self == **other;
+        has_same_text && self.cause() == other.cause()
     }
 }
 

@@ -3,6 +3,7 @@
 //! A full backlog can reject all messages of many requests. So the answer states such a reason only when it changes.
 
 use broky_proto::data_v1::{ForwardException, ForwardPosition, Forwarded};
+use broky_proto::error::Cause;
 use broky_proto::v1::{ErrorCode, OutcomeKind, Position};
 use bytes::Bytes;
 
@@ -27,8 +28,9 @@ impl PartOutcome {
                 ExceptionKind::Unknown { code, reason } => (OutcomeKind::Unknown, code, reason),
             };
             let is_repeated = code == ErrorCode::BacklogFull && std::mem::replace(&mut full, reason.clone()) == reason;
+            let cause = reason.cause().map_or("", Cause::name).to_owned();
             let reason = if is_repeated { String::new() } else { reason.to_string() };
-            ForwardException { index, kind: kind.into(), code: code.into(), reason, value }
+            ForwardException { index, kind: kind.into(), code: code.into(), reason, value, cause }
         };
         let position = |it: Position| ForwardPosition {
             first: it.first,
@@ -53,6 +55,7 @@ impl PartOutcome {
         let exception = |it: ForwardException| {
             let code = ErrorCode::try_from(it.code).unwrap_or_default();
             let reason = match (code == ErrorCode::BacklogFull, it.reason.is_empty()) {
+                _ if Cause::from_name(&it.cause) == Some(Cause::ConditionFailed) => Reason::CONDITION_FAILED,
                 (true, true) => full.clone(),
                 (true, false) => {
                     full = it.reason.into();

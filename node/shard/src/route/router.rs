@@ -28,12 +28,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use broky_proto::error::CONDITION_FAILED_REASON;
+use broky_proto::error::Cause;
 use broky_proto::id::{Epoch, Member, ProducerId, VBucketCount, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::ErrorCode;
 use broky_proto::vbucket_map::VBucketMap;
-use broky_proto::wire::{Entry, Push};
+use broky_proto::wire::{Entry, Fields, Push, Terms};
 use broky_replication::Append;
 use broky_ring::map::ClusterMap;
 use bytes::Bytes;
@@ -41,6 +41,7 @@ use bytes::Bytes;
 use super::order::ProducerOrders;
 use super::targets::Groups;
 use crate::ids::{PartId, Ticket};
+use crate::outcome::reason::Reason;
 use crate::outcome::{Exception, ExceptionKind, PartOutcome, Reply, exception};
 
 /// How long the router keeps resending a message that has a producer id. An attempt that is unanswered at the deadline
@@ -225,6 +226,7 @@ impl Router {
         self.answered(&batch);
         let (misdirected, mut rest): (Vec<Exception>, Vec<Exception>) =
             outcome.exceptions.into_iter().partition(|exception| is_misdirected(&exception.kind));
+        rest.iter_mut().for_each(|exception| name_failed_condition(&batch, exception));
         if batch.is_in_doubt {
             // An earlier attempt may have stored the rejected messages, so their outcome is `unknown`.
             rest.iter_mut().for_each(doubt);
@@ -494,10 +496,26 @@ fn is_misdirected(kind: &ExceptionKind) -> bool {
     matches!(kind, ExceptionKind::Rejected { code: ErrorCode::NotLeader | ErrorCode::ShuttingDown, .. })
 }
 
+/// Adds the cause that a leader of 0.7.0 omits. A leader rejects a conditional message as `SequenceTooLow` only through
+/// `Store::reject_unmet`, so the code and the message prove the cause.
+fn name_failed_condition(batch: &Batch, exception: &mut Exception) {
+    let ExceptionKind::Rejected { code: ErrorCode::SequenceTooLow, reason } = &mut exception.kind else { return };
+    if reason.cause().is_some() {
+        return;
+    }
+    let entries = &batch.push.entries;
+    let at = entries.partition_point(|entry| entry.index < exception.index);
+    let Some(entry) = entries.get(at).filter(|entry| entry.index == exception.index) else { return };
+    let message = entry.message.of(&batch.bytes);
+    if Fields::scan(message).is_ok_and(|fields| Terms::of(message, &fields).has_condition()) {
+        *reason = Reason::CONDITION_FAILED;
+    }
+}
+
 /// Changes a rejection to `unknown`: an earlier attempt may have stored the message. A failed condition rules that out.
 fn doubt(exception: &mut Exception) {
     if let ExceptionKind::Rejected { code, reason } = &mut exception.kind
-        && &**reason != CONDITION_FAILED_REASON
+        && reason.cause() != Some(Cause::ConditionFailed)
     {
         let (code, reason) = (*code, reason.clone());
         exception.kind = ExceptionKind::Unknown { code, reason };

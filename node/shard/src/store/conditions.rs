@@ -13,7 +13,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use broky_delivery::effective_partition;
-use broky_proto::error::CONDITION_FAILED_REASON;
 use broky_proto::id::{Numbered, Offset, ProducerEpoch, ProducerId, VBucketId};
 use broky_proto::planted::Bug;
 use broky_proto::system;
@@ -25,6 +24,7 @@ use bytes::Bytes;
 use super::{Store, Storing};
 use crate::logs::block::scan;
 use crate::logs::open_block::Waiter;
+use crate::outcome::reason::Reason;
 use crate::outcome::{Exception, ExceptionKind, exception};
 
 /// Any irregular number, so that ids which people choose are no shadows of each other.
@@ -154,7 +154,7 @@ impl Store<'_> {
     /// Rejects the messages whose condition has failed. `has_barriers` says whether all barriers are stored.
     pub(crate) fn reject_unmet(&mut self, storing: &mut Storing<'_>, conditions: &Conditions, has_barriers: bool) {
         let kind = match has_barriers {
-            true => ExceptionKind::Rejected { code: ErrorCode::SequenceTooLow, reason: CONDITION_FAILED_REASON.into() },
+            true => ExceptionKind::Rejected { code: ErrorCode::SequenceTooLow, reason: Reason::CONDITION_FAILED },
             false => ExceptionKind::Rejected {
                 code: ErrorCode::Overloaded,
                 reason: "the leader cannot check the condition now".into(),

@@ -4,12 +4,14 @@
 
 use std::time::Duration;
 
+use broky_proto::data_v1::{ForwardException, Forwarded};
+use broky_proto::error::CONDITION_FAILED_REASON;
 use broky_proto::id::VBucketCount;
 use broky_proto::time::Timestamp;
-use broky_proto::v1::{self, ErrorCode};
+use broky_proto::v1::{self, ErrorCode, OutcomeKind};
 use broky_proto::wire::{Push, scan_push};
 use broky_ring::command::Command;
-use broky_shard::{Exception, ExceptionKind, PartId, PartOutcome, Routed, Router, Target};
+use broky_shard::{Collector, Exception, ExceptionKind, PartId, PartOutcome, Routed, Router, Target};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -117,4 +119,53 @@ fn read_is_resent_after_a_broken_link() {
     router.handle_link_down(NOW, leader, &[], &mut out);
     router.handle_timeout(NOW.plus(Duration::from_secs(1)), &mut out);
     assert_eq!(sent(&mut out), [(0, Target::Node(leader)); 2]);
+}
+
+/// The outcome that a producer gets when the link to the leader breaks, and the resent message is rejected as too low.
+fn outcome_after_a_lost_attempt(if_absent: bool, cause: &str) -> v1::Outcome {
+    let vbuckets = VBucketCount::new(1).unwrap();
+    let mut cluster = Cluster::new(vbuckets, 1, 1);
+    let [me, leader] = ["me", "leader"].map(|name| cluster.register(name));
+    cluster.place(0, vbuckets.iter(), &[leader.node]);
+    let mut router = Router::new(me, vbuckets);
+    let mut out = Routed::default();
+    router.handle_map(NOW, cluster.map(), &mut out);
+
+    let message = v1::Message { key: "k".into(), retain: true, if_absent, ..v1::Message::default() };
+    let request = v1::PushRequest { messages: vec![message], producer_id: 7, sequence: 1, ..Default::default() };
+    let bytes = Bytes::from(request.encode_to_vec());
+    let push = scan_push(&bytes, usize::MAX).unwrap();
+    let mut collector = Collector::new(&push);
+    router.push(|| NOW, ticket_of(0), bytes, push, &mut out);
+    router.handle_link_down(NOW, leader, &[], &mut out);
+    router.handle_timeout(NOW.plus(Duration::from_millis(500)), &mut out);
+    assert_eq!(out.parts.len(), 2, "the router resends the message");
+
+    let rejection = ForwardException {
+        kind: OutcomeKind::Rejected.into(),
+        code: ErrorCode::SequenceTooLow.into(),
+        reason: CONDITION_FAILED_REASON.to_owned(),
+        cause: cause.to_owned(),
+        ..ForwardException::default()
+    };
+    let answer = Forwarded { part: 2, messages: 1, exceptions: vec![rejection], positions: Vec::new() };
+    let (part, outcome) = PartOutcome::of_forwarded(answer.clone());
+    assert_eq!(outcome.clone().into_forwarded(2), answer);
+    router.handle_outcome(NOW, part, outcome, &mut out);
+    assert!(collector.take(out.outcomes.remove(0).outcome));
+    collector.into_response().outcomes.remove(0)
+}
+
+#[test]
+fn failed_condition_stays_a_rejection_also_when_the_leader_names_no_cause() {
+    for cause in ["CONDITION_FAILED", ""] {
+        let outcome = outcome_after_a_lost_attempt(true, cause);
+        assert_eq!((outcome.kind(), &*outcome.cause), (OutcomeKind::Rejected, "CONDITION_FAILED"));
+    }
+}
+
+#[test]
+fn text_of_a_rejection_does_not_rule_out_an_earlier_attempt() {
+    let outcome = outcome_after_a_lost_attempt(false, "");
+    assert_eq!((outcome.kind(), &*outcome.cause), (OutcomeKind::Unknown, ""));
 }

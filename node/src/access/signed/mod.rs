@@ -18,7 +18,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use broky_net::log_limit::LogLimit;
 use broky_net::tls::sha256;
-use broky_proto::error::TOKEN_EXPIRED_REASON;
+use broky_proto::error::{Cause, Refusal, TOKEN_EXPIRED_REASON};
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, AlgorithmFamily, EncodingKey, Header, Validation};
 use serde::Deserialize;
@@ -30,6 +30,7 @@ use super::files::Files;
 use super::limit::{Limit, Meters};
 use super::rules::warn_of_wildcards;
 use super::template::{Claims, Lists, Templates, claim, find};
+use super::unauthenticated;
 use super::user::{Grant, User, id_of};
 
 /// A token must fit into the 16 KiB of headers that HTTP/2 takes, together with the other ones.
@@ -89,11 +90,12 @@ pub(super) fn is_signed(token: &[u8]) -> bool {
 }
 
 /// The user of a token, by the first table whose key, audience, issuer and required claims fit. This can take milliseconds.
-pub(super) fn verify<'a>(signers: impl Iterator<Item = &'a Signer>, token: &[u8]) -> Result<User, String> {
+pub(super) fn verify<'a>(signers: impl Iterator<Item = &'a Signer>, token: &[u8]) -> Result<User, Refusal> {
     if token.len() > TOKEN_BYTES_MAX {
-        return Err(format!("the token has more than {TOKEN_BYTES_MAX} bytes"));
+        return Err(unauthenticated(format!("the token has more than {TOKEN_BYTES_MAX} bytes")));
     }
-    let header = jsonwebtoken::decode_header(token).map_err(|_| "the token is unsigned, or its header is invalid")?;
+    let header = jsonwebtoken::decode_header(token);
+    let header = header.map_err(|_| unauthenticated("the token is unsigned, or its header is invalid"))?;
     let mut unverified = "no trusted key has the token's algorithm and key id";
     let mut mismatch = None;
     for (signer, (key, fingerprint)) in signers.flat_map(|signer| signer.keys.iter().map(move |key| (signer, key))) {
@@ -109,7 +111,7 @@ pub(super) fn verify<'a>(signers: impl Iterator<Item = &'a Signer>, token: &[u8]
             Err(error) => mismatch = mismatch.or_else(|| Some(describe(&error))),
         }
     }
-    Err(mismatch.unwrap_or_else(|| unverified.to_owned()))
+    Err(unauthenticated(mismatch.unwrap_or_else(|| unverified.to_owned())))
 }
 
 impl Signer {
@@ -190,7 +192,7 @@ impl Signer {
         let key = EncodingKey::from_secret(material(&secret.key));
         let token = key.and_then(|key| jsonwebtoken::encode(&Header::new(secret.algorithm), &claims, &key));
         let token = token.map_err(|error| error.to_string())?;
-        verify([self].into_iter(), token.as_bytes()).map(|_| token)
+        verify([self].into_iter(), token.as_bytes()).map(|_| token).map_err(|refusal| refusal.reason)
     }
 
     fn validation(&self, key: &Key) -> Validation {
@@ -208,15 +210,17 @@ impl Signer {
         }
     }
 
-    fn user(&self, claims: &Claims, fingerprint: [u8; 32]) -> Result<User, String> {
-        let end = claims.get("exp").and_then(|it| it.as_f64()).ok_or("the token lacks the claim exp, as a number")?;
+    fn user(&self, claims: &Claims, fingerprint: [u8; 32]) -> Result<User, Refusal> {
+        let end = claims.get("exp").and_then(|it| it.as_f64());
+        let end = end.ok_or_else(|| unauthenticated("the token lacks the claim exp, as a number"))?;
         let seconds_left = end + AFTER_EXPIRY_SECONDS - unix_time().as_secs_f64();
         if seconds_left > LIFETIME_MAX.as_secs_f64() {
-            return Err("the token's claim exp is more than 100 years away: give it in seconds".to_owned());
+            return Err(unauthenticated("the token's claim exp is more than 100 years away: give it in seconds"));
         }
-        let left = Duration::try_from_secs_f64(seconds_left).map_err(|_| TOKEN_EXPIRED_REASON)?;
-        let subject = claim(claims, "sub")?;
-        let [push, subscribe, groups] = self.templates.fill(claims)?;
+        let expired = |_| unauthenticated(TOKEN_EXPIRED_REASON).with_cause(Cause::TokenExpired);
+        let left = Duration::try_from_secs_f64(seconds_left).map_err(expired)?;
+        let subject = claim(claims, "sub").map_err(unauthenticated)?;
+        let [push, subscribe, groups] = self.templates.fill(claims).map_err(unauthenticated)?;
         Ok(User {
             name: self.user_name(),
             subject_name: Some(format!("{subject} of {}", self.table)),

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
-use broky_proto::error::Refusal;
+use broky_proto::error::{Cause, Refusal};
 use broky_proto::v1::ErrorCode;
 use tokio::sync::watch;
 
@@ -33,7 +33,7 @@ impl Crowd {
             return Ok(());
         }
         let reason = format!("a connection holds at most {SUBSCRIPTIONS_MAX} subscriptions: open another channel");
-        Err(Refusal::new(ErrorCode::Overloaded, reason))
+        Err(Refusal::new(ErrorCode::Overloaded, reason).with_cause(Cause::ConnectionLimit))
     }
 
     /// Starts the task of a call.

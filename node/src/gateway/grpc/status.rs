@@ -1,6 +1,6 @@
 //! How a call ends: the gRPC status, its message, and broky's own error code. They are sent as trailers or as headers.
 
-use broky_proto::error::{CODE_METADATA, Refusal, Status};
+use broky_proto::error::{CAUSE_METADATA, CODE_METADATA, Cause, Refusal, Status};
 use broky_proto::frame::FrameError;
 use broky_proto::v1::ErrorCode;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
@@ -14,9 +14,6 @@ const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 /// The gRPC specification requires this header when a server rejects a compressed message. Such a message can arrive
 /// after the node has sent its response headers, when it is too late to add one. So every response has this header.
 const ACCEPTED_ENCODINGS: HeaderValue = HeaderValue::from_static("identity");
-/// The start of the error text for a message with an invalid compression flag. For example, the flag "compressed" is
-/// invalid in a call without `grpc-encoding`. `refusal_trailers` recognises the error by this text.
-const BAD_COMPRESSION_FLAG: &str = "compression flag";
 /// The longest `grpc-message`, after its encoding. By default, nginx accepts 4 KiB of headers, and gRPC's libraries accept
 /// 8 KiB. With more, the client gets a broken stream instead of the error.
 const MESSAGE_BYTES_MAX: usize = 2 << 10;
@@ -32,11 +29,14 @@ pub(crate) fn refusal_trailers(refusal: &Refusal) -> HeaderMap {
     let status = match refusal.code {
         // The gRPC specification demands the status INTERNAL for a wrong compression flag, unlike for other malformed
         // messages.
-        ErrorCode::Malformed if refusal.reason.starts_with(BAD_COMPRESSION_FLAG) => Status::Internal,
+        _ if refusal.cause == Some(Cause::BadCompressionFlag) => Status::Internal,
         code => code.status(),
     };
     let mut trailers = failure_trailers(status, &refusal.to_string());
     trailers.insert(CODE_METADATA, HeaderValue::from_static(refusal.code.name()));
+    if let Some(cause) = refusal.cause {
+        trailers.insert(CAUSE_METADATA, HeaderValue::from_static(cause.name()));
+    }
     trailers
 }
 
@@ -102,9 +102,8 @@ pub(crate) fn framing(error: FrameError, too_large: ErrorCode, encoding: Option<
             Refusal::new(ErrorCode::Unimplemented, reason)
         }
         (FrameError::Compressed(flag), _) => {
-            let reason =
-                format!("{BAD_COMPRESSION_FLAG} {flag} in a call that names no compression, or an unknown flag");
-            Refusal::new(ErrorCode::Malformed, reason)
+            let reason = format!("compression flag {flag} in a call that names no compression, or an unknown flag");
+            Refusal::new(ErrorCode::Malformed, reason).with_cause(Cause::BadCompressionFlag)
         }
         (FrameError::TooLarge { .. }, _) => Refusal::new(too_large, error.to_string()),
         (FrameError::Truncated(_), _) => Refusal::new(ErrorCode::Malformed, error.to_string()),
@@ -125,6 +124,14 @@ fn percent_encode(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn trailers_name_the_cause() {
+        let trailers = refusal_trailers(&framing(FrameError::Compressed(1), ErrorCode::BatchTooLarge, None));
+        assert_eq!(trailers["grpc-status"], "13");
+        assert_eq!(trailers["broky-cause"], "BAD_COMPRESSION_FLAG");
+        assert!(!refusal_trailers(&violation("too early")).contains_key("broky-cause"));
+    }
 
     #[test]
     fn message_survives_percent_encoding() {

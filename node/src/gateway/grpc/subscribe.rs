@@ -3,7 +3,7 @@
 use std::task::{Context, Poll, ready};
 
 use broky_net::http2::Received;
-use broky_proto::error::{CUT_OFF_REASON, Refusal};
+use broky_proto::error::{Cause, Refusal};
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
@@ -45,7 +45,7 @@ impl Subscribe {
 
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
         // Only this code makes released clients shun the node. They would otherwise alternate between two nodes of a cut-off zone.
-        self.poll_joined(cx).map_err(|refusal| match refusal.reason == CUT_OFF_REASON {
+        self.poll_joined(cx).map_err(|refusal| match refusal.cause == Some(Cause::CutOff) {
             true => Refusal { code: ErrorCode::ShuttingDown, ..refusal },
             false => refusal,
         })

@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use broky_proto::error::{NO_SUCH_GROUP, Refusal, Status};
+use broky_proto::error::{Cause, Refusal, Status};
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
@@ -19,8 +19,8 @@ pub(super) const CHUNK_BYTES: usize = 16 << 10;
 pub(super) const JSON: &str = "application/json";
 pub(super) const JSON_LINES: &str = "application/x-ndjson; charset=utf-8";
 
-/// The cause of a failure whose group does not exist.
-pub(super) const NO_SUCH_GROUP_CAUSE: &str = "NO_SUCH_GROUP";
+/// The cause of each overload other than a limit of connections.
+const BUSY: &str = "BUSY";
 
 /// The body of a response.
 pub(crate) enum HttpBody {
@@ -103,11 +103,7 @@ pub(super) struct Failure {
 impl Failure {
     pub(super) fn new(code: ErrorCode, reason: impl Into<String>) -> Self {
         let (status, retry) = (status_of(code), code.is_retryable());
-        let reason = reason.into();
-        let cause = Some(code.cause(&reason)).filter(|cause| *cause != code.name());
-        let lacks_group = code == ErrorCode::GroupMismatch && reason.ends_with(NO_SUCH_GROUP);
-        let cause = cause.or(lacks_group.then_some(NO_SUCH_GROUP_CAUSE));
-        Self { status, code: code.name(), cause, reason, retry, allowed: None }
+        Self { status, code: code.name(), cause: default_cause(code), reason: reason.into(), retry, allowed: None }
     }
 
     pub(super) fn malformed(reason: impl Into<String>) -> Self {
@@ -146,8 +142,15 @@ impl Failure {
 
 impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Self {
-        Self::new(refusal.code, refusal.reason)
+        let failure = Self::new(refusal.code, refusal.reason);
+        Self { cause: refusal.cause.map(Cause::name).or(failure.cause), ..failure }
     }
+}
+
+/// The cause of a failure that has no other. Each overload names a cause, because a node of 0.7.0 names none, and a client
+/// must then assume a limit of connections.
+pub(super) fn default_cause(code: ErrorCode) -> Option<&'static str> {
+    (code == ErrorCode::Overloaded).then_some(BUSY)
 }
 
 /// The HTTP status of an error code.
@@ -165,5 +168,18 @@ pub(super) fn status_of(code: ErrorCode) -> StatusCode {
         Status::Unimplemented => StatusCode::NOT_IMPLEMENTED,
         Status::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         Status::Ok | Status::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_overload_names_its_cause() {
+        let overload = Refusal::new(ErrorCode::Overloaded, "no room for a connection");
+        assert_eq!(Failure::from(overload.clone()).cause, Some("BUSY"));
+        assert_eq!(Failure::from(overload.with_cause(Cause::ConnectionLimit)).cause, Some("CONNECTION_LIMIT"));
+        assert_eq!(Failure::malformed("no JSON").cause, None);
     }
 }

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use broky_proto::error::{CONDITION_FAILED, Refusal};
+use broky_proto::error::{Cause, Refusal};
 use broky_proto::id::{ProducerId, Sequence};
 use broky_proto::v1::{ErrorCode, Message, Outcome, OutcomeKind, PushRequest, PushResponse};
 use bytes::Bytes;
 use futures_util::stream;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 
-use super::answer::{Failure, HttpBody, JSON, JSON_LINES, status_of};
+use super::answer::{Failure, HttpBody, JSON, JSON_LINES, default_cause, status_of};
 use super::json::Json;
 use super::lines;
 use super::query::Query;
@@ -236,7 +236,7 @@ impl Repeats {
 fn status(outcome: &Outcome) -> StatusCode {
     match outcome.kind() {
         OutcomeKind::Committed => StatusCode::OK,
-        OutcomeKind::Rejected if outcome.cause == CONDITION_FAILED => StatusCode::PRECONDITION_FAILED,
+        OutcomeKind::Rejected if outcome.cause == Cause::ConditionFailed.name() => StatusCode::PRECONDITION_FAILED,
         OutcomeKind::Rejected if outcome.cause == EARLIER_REJECTED => StatusCode::CONFLICT,
         OutcomeKind::Rejected => status_of(outcome.code()),
         OutcomeKind::Unknown | OutcomeKind::Unspecified => StatusCode::GATEWAY_TIMEOUT,
@@ -279,8 +279,9 @@ impl Outcomes {
             true => json.field("duplicate", &outcome.duplicate),
             false => {
                 json.field("code", outcome.code().name()).field("reason", &outcome.reason);
-                if !outcome.cause.is_empty() {
-                    json.field("cause", &outcome.cause);
+                let named = Some(outcome.cause.as_str()).filter(|cause| !cause.is_empty());
+                if let Some(cause) = named.or(default_cause(outcome.code())) {
+                    json.field("cause", cause);
                 }
                 json.field("retry", &outcome.retry)
             }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use broky_group::{GROUP_NAME_BYTES_MAX, Options};
-use broky_proto::error::{Refusal, Status};
+use broky_proto::error::{Cause, Refusal, Status};
 use broky_proto::job::ENQUEUED;
 use broky_proto::v1::{
     ErrorCode, GroupAction, GroupChange, JobCounts, JobOutcome, JobsAction, JobsRequest, Message, NewJob, Schedule,
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Response, StatusCode};
 use prost::Message as _;
 
-use super::answer::{Failure, HttpBody, JSON, NO_SUCH_GROUP_CAUSE};
+use super::answer::{Failure, HttpBody, JSON};
 use super::json::Json;
 use super::push::{Repeats, envelope};
 use super::query::Query;
@@ -207,7 +207,7 @@ async fn order(session: &Session, request: JobsRequest) -> Result<Response<HttpB
 
 fn failure(refusal: Refusal) -> Failure {
     let failure = Failure::from(refusal);
-    if failure.cause == Some(NO_SUCH_GROUP_CAUSE) { failure.with_status(StatusCode::NOT_FOUND) } else { failure }
+    if failure.cause == Some(Cause::NoSuchGroup.name()) { failure.with_status(StatusCode::NOT_FOUND) } else { failure }
 }
 
 fn failed(outcome: &str, failure: &Failure) -> Response<HttpBody> {

@@ -83,7 +83,7 @@ async fn exchange(
     let response = push(session, headers, (body, ErrorCode::MessageTooLarge), messages, Repeats::Unrecognised).await?;
     // A request with an unknown outcome may be stored, so its reply can still come.
     if let Some(outcome) = response.outcomes.iter().find(|outcome| outcome.kind() == OutcomeKind::Rejected) {
-        return Err(Failure::new(outcome.code(), &outcome.reason));
+        return Err(Refusal::of_outcome(outcome).into());
     }
     let lacks_responders = async {
         tokio::time::sleep(RESPONDERS_AFTER).await;

@@ -1,13 +1,15 @@
 //! Passes a `Consume` call to the coordinator of its group: to a worker of this node, or through a link to another node.
 
 use broky_group::{GroupName, vbucket_of};
-use broky_proto::error::Refusal;
+use broky_proto::error::{Cause, Refusal};
 
 use broky_proto::id::Member;
 
-use broky_proto::v1::ErrorCode;
+use broky_proto::v1::consume_request::Request;
+use broky_proto::v1::{ConsumeRequest, ErrorCode, JobsAction, JobsRequest};
 use broky_shard::{ShardConfig, ShardId};
 use bytes::Bytes;
+use prost::Message as _;
 
 use tokio::sync::mpsc;
 
@@ -15,7 +17,7 @@ use super::Driver;
 use super::call::{MemberCall, ResponseReceiver, ResponseSender};
 use crate::threads::spawn;
 use crate::worker::ToWorker;
-use crate::worker::peer::{FrameQueue, Method, Outbound, decode_response, encode_request};
+use crate::worker::peer::{FrameQueue, Method, Outbound, decode_response, encode_request, omits_cause};
 
 /// When this many bytes wait for the client, this node reads no more from the coordinator: 256 KiB.
 const WAITING_BYTES_MAX: usize = 256 << 10;
@@ -41,7 +43,7 @@ impl Driver {
         })?;
         let owner = ShardId::of(vbucket, shards);
         if leader != me {
-            spawn(self.clone().relay(Method::Consume, call, leader, owner));
+            spawn(self.clone().relay(Some(group.clone()), call, leader, owner));
         } else if let Some(inbox) = self.0.inboxes.get(usize::from(owner.0)) {
             // The send fails only when the node stops.
             let _ = inbox.send(ToWorker::Member(call));
@@ -49,8 +51,16 @@ impl Driver {
         Ok(())
     }
 
-    /// Proxies a call to its coordinator, which runs on the shard `owner` of the node `leader`.
-    pub(in crate::worker) async fn relay(self, method: Method, call: MemberCall, leader: Member, owner: ShardId) {
+    /// Proxies a call to its coordinator, which runs on the shard `owner` of the node `leader`. Without a group, the call is a
+    /// link to a host of MQTT sessions.
+    pub(in crate::worker) async fn relay(
+        self,
+        group: Option<GroupName>,
+        call: MemberCall,
+        leader: Member,
+        owner: ShardId,
+    ) {
+        let method = if group.is_some() { Method::Consume } else { Method::Mqtt };
         let MemberCall { requests, responses } = call;
         let responses = responses.with_room(WAITING_BYTES_MAX);
         let queue = FrameQueue::default();
@@ -66,7 +76,13 @@ impl Driver {
             }
             None => return refuse(ErrorCode::NotLeader, "has restarted"),
         };
-        let mut receiving = std::pin::pin!(receive(stream, &responses));
+        let add_cause = async |refusal: Refusal| match &group {
+            Some(group) if refusal.code == ErrorCode::GroupMismatch => {
+                Box::pin(self.explain_mismatch(refusal, group, leader, owner)).await
+            }
+            Some(_) | None => refusal,
+        };
+        let mut receiving = std::pin::pin!(receive(stream, &responses, add_cause));
         tokio::select! {
             biased;
             has_ended = &mut receiving => if !has_ended {
@@ -77,6 +93,30 @@ impl Driver {
             () = send(requests, &queue) => drop(receiving.await),
         }
         queue.abandon();
+    }
+
+    /// Finds out whether a mismatch means a missing group, for a coordinator that names no causes. A count of the jobs states
+    /// nothing about the group, so it is a mismatch only when the group is missing.
+    async fn explain_mismatch(&self, mismatch: Refusal, group: &GroupName, leader: Member, owner: ShardId) -> Refusal {
+        let count = JobsRequest {
+            group: group.to_string(),
+            action: JobsAction::Count.into(),
+            stale: true,
+            ..JobsRequest::default()
+        };
+        let queue = FrameQueue::default();
+        queue.push(encode_request(ConsumeRequest { request: Some(Request::Jobs(count)) }.encode_to_vec().into()));
+        let answer = match self.0.peers.open_at(leader, owner, Method::Consume, &queue).await {
+            Some(Ok(mut stream)) => stream.next().await.and_then(Result::ok),
+            Some(Err(_)) | None => None,
+        };
+        queue.abandon();
+        match answer.as_ref().map(decode_response) {
+            Some(Err(refusal)) if refusal.code == ErrorCode::GroupMismatch => mismatch.with_cause(Cause::NoSuchGroup),
+            Some(Err(refusal)) if refusal.code.is_retryable() => refusal,
+            Some(_) => mismatch,
+            None => Refusal::new(ErrorCode::NotReady, format!("group {group}: the coordinator does not answer; retry")),
+        }
     }
 }
 
@@ -91,13 +131,19 @@ async fn send(mut requests: mpsc::Receiver<Bytes>, queue: &FrameQueue) {
 
 /// Passes the responses of the coordinator on to the client. Returns true when the coordinator has ended the call, with
 /// or without an error. Returns false when the stream has broken, or when a stopping node has dropped the call.
-async fn receive(mut stream: Outbound, responses: &ResponseSender) -> bool {
+/// `add_cause` completes a refusal that has arrived without the field for its cause.
+async fn receive(
+    mut stream: Outbound,
+    responses: &ResponseSender,
+    add_cause: impl AsyncFnOnce(Refusal) -> Refusal,
+) -> bool {
     let mut has_answered = false;
     while let Some(Ok(message)) = stream.next().await {
         has_answered = true;
         match decode_response(&message) {
             Ok(response) => responses.send(response).await,
             Err(refusal) => {
+                let refusal = if omits_cause(&message) { add_cause(refusal).await } else { refusal };
                 responses.end(refusal);
                 return true;
             }

@@ -12,7 +12,6 @@ use tokio::sync::Notify;
 
 use super::{Driver, Served};
 use crate::threads::{OwnedTask, spawn};
-use crate::worker::peer::Method;
 use crate::worker::{Groups, MemberCall, ToWorker};
 
 /// The frames that may wait for the dialling end.
@@ -39,12 +38,7 @@ impl Driver {
                 let _ = inbox.send(ToWorker::MqttLink(call));
                 None
             }
-            None => Some(OwnedTask(spawn(Groups::of(&self.0).relay(
-                Method::Mqtt,
-                call,
-                place.member,
-                ShardId(place.worker),
-            )))),
+            None => Some(OwnedTask(spawn(Groups::of(&self.0).relay(None, call, place.member, ShardId(place.worker))))),
         };
         let receiving = async {
             while let Some(Ok(frame)) = poll_fn(|cx| responses.poll_next(cx)).await {

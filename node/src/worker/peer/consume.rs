@@ -4,7 +4,8 @@
 //!
 //! The relaying node passes on the client's requests. Each response begins with a type byte:
 //! - [`RESPONSE`]: a `ConsumeResponse` follows, with its gRPC length prefix.
-//! - [`REFUSAL`]: an error code and a text follow, and the call ends.
+//! - [`REFUSAL`]: the call ends. An error code follows, the name of the cause or nothing, a colon, and the reason.
+//! - [`REFUSAL_WITHOUT_CAUSE`]: the same with only a code and a reason, while the cluster may have a node of 0.7.0.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -13,10 +14,11 @@ use std::task::{Context, Poll, ready};
 
 use broky_group::farewell;
 use broky_net::http2::Received;
-use broky_proto::error::Refusal;
+use broky_proto::error::{Cause, Refusal};
 use broky_proto::frame::{Deframer, PREFIX_LEN, prefix};
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::ErrorCode;
+use broky_ring::level::Level;
 use broky_shard::Frame;
 use bytes::Bytes;
 use http_body::Body as _;
@@ -26,19 +28,24 @@ use crate::threads::spawn;
 use crate::worker::{Groups, MemberCall, ResponseReceiver, Worker};
 
 const RESPONSE: u8 = 0;
-const REFUSAL: u8 = 1;
+const REFUSAL_WITHOUT_CAUSE: u8 = 1;
+const REFUSAL: u8 = 2;
 
 /// Adds the gRPC length prefix to a request from a member of a consumer group.
 pub(crate) fn encode_request(request: Bytes) -> Frame {
     Frame { head: prefix(request.len()).to_vec().into(), body: request }
 }
 
-fn encode_response(response: Result<Bytes, Refusal>) -> Frame {
+fn encode_response(response: Result<Bytes, Refusal>, level: impl FnOnce() -> Level) -> Frame {
     let (kind, body) = match response {
         Ok(framed) => (RESPONSE, framed),
         Err(refusal) => {
             let code = u8::try_from(i32::from(refusal.code)).unwrap_or_default();
-            (REFUSAL, [&[code], refusal.reason.as_bytes()].concat().into())
+            let (kind, text) = match level() >= Level::KEEPING {
+                true => (REFUSAL, format!("{}:{}", refusal.cause.map_or("", Cause::name), refusal.reason)),
+                false => (REFUSAL_WITHOUT_CAUSE, refusal.reason),
+            };
+            (kind, [&[code], text.as_bytes()].concat().into())
         }
     };
     let [a, b, c, d, e] = prefix(1 + body.len());
@@ -48,18 +55,31 @@ fn encode_response(response: Result<Bytes, Refusal>) -> Frame {
 /// Decodes a message of a group's coordinator: a `ConsumeResponse` with its gRPC prefix, or the error that ends the
 /// call.
 pub(crate) fn decode_response(message: &Bytes) -> Result<Bytes, Refusal> {
+    let code_of = |byte: u8| ErrorCode::try_from(i32::from(byte)).unwrap_or_default();
     match &**message {
         [RESPONSE, framed @ ..] if framed.len() >= PREFIX_LEN => Ok(message.slice_ref(framed)),
-        [REFUSAL, code, reason @ ..] => {
-            let code = ErrorCode::try_from(i32::from(*code)).unwrap_or_default();
-            Err(Refusal::new(code, String::from_utf8_lossy(reason)))
+        [REFUSAL, code, text @ ..] => {
+            let text = String::from_utf8_lossy(text);
+            let (cause, reason) = text.split_once(':').unwrap_or_default();
+            Err(Refusal { code: code_of(*code), cause: Cause::from_name(cause), reason: reason.to_owned() })
+        }
+        [REFUSAL_WITHOUT_CAUSE, code, reason @ ..] => {
+            Err(Refusal::new(code_of(*code), String::from_utf8_lossy(reason)))
         }
         _ => Err(Refusal::new(ErrorCode::NotReady, "the coordinator of the group speaks another version")),
     }
 }
 
+/// Whether a message is a refusal in the form that has no field for the cause.
+pub(crate) fn omits_cause(message: &[u8]) -> bool {
+    message.first() == Some(&REFUSAL_WITHOUT_CAUSE)
+}
+
 /// The response body with which a group's coordinator sends messages to a member that is connected to another node.
-pub(crate) struct MemberBody(ResponseReceiver);
+pub(crate) struct MemberBody {
+    responses: ResponseReceiver,
+    worker: Arc<Worker>,
+}
 
 impl MemberBody {
     /// Lets `serve` take the call that another node relays in `request`.
@@ -72,11 +92,13 @@ impl MemberBody {
                 () = requests.closed() => {}
             }
         });
-        Self(responses)
+        Self { responses, worker: Arc::clone(worker) }
     }
 
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame>> {
-        Poll::Ready(ready!(self.0.poll_next(cx)).map(encode_response))
+        let response = ready!(self.responses.poll_next(cx));
+        let level = || self.worker.peers.map().level();
+        Poll::Ready(response.map(|response| encode_response(response, level)))
     }
 }
 
@@ -102,15 +124,33 @@ async fn pass_requests(mut stream: Received, requests: &mpsc::Sender<Bytes>) {
 mod tests {
     use super::*;
 
+    fn sent(response: Result<Bytes, Refusal>, level: Level) -> Bytes {
+        let Frame { head, body } = encode_response(response, || level);
+        let mut deframer = Deframer::new(100);
+        deframer.push([head, body].concat().into());
+        deframer.next_message().unwrap().unwrap()
+    }
+
+    fn missing_group() -> Refusal {
+        Refusal::new(ErrorCode::GroupMismatch, "group a: gone").with_cause(Cause::NoSuchGroup)
+    }
+
     #[test]
     fn responses_and_refusals_round_trip() {
-        let responses = [Ok(Bytes::from_static(b"\0\0\0\0\x01x")), Err(Refusal::new(ErrorCode::NotLeader, "moved"))];
-        for response in responses {
-            let Frame { head, body } = encode_response(response.clone());
-            let mut deframer = Deframer::new(100);
-            deframer.push([head, body].concat().into());
-            assert_eq!(decode_response(&deframer.next_message().unwrap().unwrap()), response);
+        let moved = Refusal::new(ErrorCode::NotLeader, "group a: moved");
+        for response in [Ok(Bytes::from_static(b"\0\0\0\0\x01x")), Err(moved), Err(missing_group())] {
+            let message = sent(response.clone(), Level::KEEPING);
+            assert_eq!(decode_response(&message), response);
+            assert!(!omits_cause(&message));
         }
         assert!(decode_response(&Bytes::new()).is_err());
+    }
+
+    #[test]
+    fn refusal_keeps_its_earlier_form_during_an_upgrade() {
+        let message = sent(Err(missing_group()), Level::OLDEST);
+        assert_eq!(message, b"\x01\x15group a: gone"[..]);
+        assert!(omits_cause(&message));
+        assert_eq!(decode_response(&message), Err(Refusal { cause: None, ..missing_group() }));
     }
 }

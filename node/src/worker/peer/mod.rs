@@ -28,7 +28,7 @@ mod ticks;
 
 use broky_net::http2::{Window, WindowBudget};
 
-pub(crate) use consume::{decode_response, encode_request};
+pub(crate) use consume::{decode_response, encode_request, omits_cause};
 pub(crate) use frames::FrameQueue;
 use frames::Frames;
 pub(crate) use outbound::Outbound;

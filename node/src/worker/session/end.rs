@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::task::Context;
 
-use broky_proto::error::{Refusal, TOKEN_EXPIRED_REASON};
+use broky_proto::error::{Cause, Refusal, TOKEN_EXPIRED_REASON};
 use broky_proto::v1::ErrorCode;
 use tokio::time::{Sleep, sleep_until};
 
@@ -66,5 +66,5 @@ impl CallEnd {
 }
 
 fn expired() -> Refusal {
-    Refusal::new(ErrorCode::Unauthenticated, TOKEN_EXPIRED_REASON)
+    Refusal::new(ErrorCode::Unauthenticated, TOKEN_EXPIRED_REASON).with_cause(Cause::TokenExpired)
 }

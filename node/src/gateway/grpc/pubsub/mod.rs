@@ -17,7 +17,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use broky_net::http2::Received;
-use broky_proto::error::{CODE_METADATA, Refusal};
+use broky_proto::error::{CAUSE_METADATA, CODE_METADATA, Refusal};
 use broky_proto::frame;
 use broky_proto::limits::{BATCH_BYTES_MAX, SUBSCRIBE_REQUEST_BYTES_MAX};
 use broky_proto::pubsub_v1::pub_sub_server::{PubSub, PubSubServer};
@@ -219,5 +219,8 @@ fn status_of(refusal: &Refusal) -> Status {
     let code = if invites_retry { Code::Unavailable } else { Code::from_i32((refusal.code.status() as u16).into()) };
     let mut status = Status::new(code, refusal.to_string());
     status.metadata_mut().insert(CODE_METADATA, MetadataValue::from_static(refusal.code.name()));
+    if let Some(cause) = refusal.cause {
+        status.metadata_mut().insert(CAUSE_METADATA, MetadataValue::from_static(cause.name()));
+    }
     status
 }

@@ -1,6 +1,6 @@
 //! `PubSub.Push`: one message, whose outcome is the status of the call.
 
-use broky_proto::error::{RETRY_KEY_REUSED_REASON, Refusal};
+use broky_proto::error::{Cause, RETRY_KEY_REUSED_REASON, Refusal};
 use broky_proto::id::{ProducerId, Sequence};
 use broky_proto::pubsub_v1::{PushRequest, PushResponse};
 use broky_proto::v1::{self, ErrorCode, OutcomeKind};
@@ -70,14 +70,16 @@ pub(super) fn check_repeat(is_repeat: bool, retry_key: &str) -> Result<(), Statu
     Ok(())
 }
 
+pub(super) fn retry_key_reused() -> Refusal {
+    Refusal::new(ErrorCode::SequenceTooLow, RETRY_KEY_REUSED_REASON).with_cause(Cause::RetryKeyReused)
+}
+
 fn answer(outcome: v1::Outcome, has_key: bool) -> Result<PushResponse, Status> {
     let code = outcome.code();
     match outcome.kind() {
         OutcomeKind::Committed => Ok(PushResponse { duplicate: outcome.duplicate }),
-        OutcomeKind::Rejected if code == ErrorCode::SequenceTooLow => {
-            Err(status_of(&Refusal::new(code, RETRY_KEY_REUSED_REASON)))
-        }
-        OutcomeKind::Rejected => Err(status_of(&Refusal::new(code, outcome.reason))),
+        OutcomeKind::Rejected if code == ErrorCode::SequenceTooLow => Err(status_of(&retry_key_reused())),
+        OutcomeKind::Rejected => Err(status_of(&Refusal::of_outcome(&outcome))),
         OutcomeKind::Unknown | OutcomeKind::Unspecified if has_key => {
             Err(Status::unavailable(format!("{}; repeat the push with the same retry_key", outcome.reason)))
         }

@@ -5,14 +5,14 @@
 //!
 //! A vbucket remembers only a few ranges of a producer's sequences. So the messages are numbered in the order of their vbuckets.
 
-use broky_proto::error::{RETRY_KEY_REUSED_REASON, Refusal};
+use broky_proto::error::Refusal;
 use broky_proto::id::Token;
 use broky_proto::pubsub_v1::{PushBatchRequest, PushRequest, PushResponse};
 use broky_proto::v1::{self, ErrorCode, Outcome, OutcomeKind};
 use bytes::Bytes;
 use tonic::{Code, Status};
 
-use super::push::{accept_key, message_of};
+use super::push::{accept_key, message_of, retry_key_reused};
 use super::status_of;
 use crate::gateway::batch::Batch;
 use crate::gateway::retry_key::{Kind, Numbers, RetryKey};
@@ -106,10 +106,8 @@ fn answer(outcomes: &[&Outcome], has_key: bool) -> Result<PushResponse, Status> 
             Refusal::new(ErrorCode::SequenceTooLow, OVERTAKEN)
         }
         // A retry has all messages again. So only one with other content, or an outdated one, stays behind.
-        code if code == ErrorCode::SequenceTooLow || is_behind_another(failure) => {
-            Refusal::new(ErrorCode::SequenceTooLow, RETRY_KEY_REUSED_REASON)
-        }
-        code => Refusal::new(code, &failure.reason),
+        code if code == ErrorCode::SequenceTooLow || is_behind_another(failure) => retry_key_reused(),
+        _ => Refusal::of_outcome(failure),
     };
     let status = status_of(&refusal);
     let is_retry_unsafe = !has_key && status.code() == Code::Unavailable && stored.contains(['+', '?']);
