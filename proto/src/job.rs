@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::id::VBucketId;
 use crate::v1::NewJob;
 
-/// The vbucket in the id of each enqueued job. It is the highest one that released clients accept. Only a cluster with
+/// The vbucket in the id of each enqueued job. It is the highest one that clients accept. Only a cluster with
 /// 32,768 vbuckets has a log of this number, and such a cluster refuses to enqueue.
 pub const ENQUEUED: VBucketId = VBucketId(32_767);
 

@@ -23,7 +23,7 @@ use crate::options::{Keyword, keywords};
 use crate::runtime::{Guarded, lock};
 use crate::source::Source;
 
-/// [`values`] fails when no value arrives for this long. For example, a leader of version 0.2.0 sends none.
+/// [`values`] fails when no value arrives for this long.
 const VALUES_SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// A subscription of the Rust client.

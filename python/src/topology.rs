@@ -48,7 +48,7 @@ impl Topology {
         self.0.vbuckets()
     }
 
-    /// The limit for an encoded message, in bytes. `None` when the node is too old to report it.
+    /// The limit for an encoded message, in bytes. `None` when the node reports none.
     #[getter]
     fn message_bytes_max(&self) -> Option<usize> {
         self.0.message_bytes_max()

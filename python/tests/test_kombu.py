@@ -316,8 +316,7 @@ def test_parts_last_until_their_message_is_acknowledged(connect, client, monkeyp
     queue.get().requeue()
     until(queue.get).reject()
     [dead] = until(lambda: list(client.jobs("celery.q", state="dead")))
-    with pytest.raises(ValueError, match="needs a worker with broky 0.6"):
-        _message.decode(dead.message.payload)  # as in version 0.5.0
+    assert dead.message.payload.startswith(_parts.MARK)
     for _ in range(3):
         connection.transport.broker.maintain()
         until(lambda: client.job_counts("celery-parts").waiting)

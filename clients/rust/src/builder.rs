@@ -128,7 +128,7 @@ impl ClientBuilder {
     }
 
     /// With true, the client speaks only gRPC. By default it offers broky's plain framing, which is faster for small
-    /// messages. It falls back to gRPC by itself, behind a proxy and with a node before 0.5.0.
+    /// messages. Behind a proxy, it falls back to gRPC by itself.
     ///
     /// The variable `BROKY_GRPC_ONLY=1` makes true the default, also for the Python package and the commands.
     #[must_use]

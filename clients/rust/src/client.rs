@@ -21,7 +21,6 @@ use crate::subscription::{
 use crate::sync::lock;
 use crate::topology::{Feed, Topology, TopologyError, TopologyWatch};
 use crate::transport::{Attempt, CallError, ConnectError, Dialing, Pool, ask_topology};
-use crate::upgraded::Upgraded;
 
 /// A client of a broky cluster. A clone is another handle to the same client.
 ///
@@ -43,7 +42,6 @@ pub(crate) struct Shared {
     pub(crate) confirm_limit: ConfirmLimit,
     pub(crate) resumes: Turns,
     is_closed: AtomicBool,
-    pub(crate) upgraded: Upgraded,
     pub(crate) orders: Orders,
     pub(crate) positions: Arc<SharedPositions>,
     pub(crate) feed: Arc<Feed>,
@@ -61,7 +59,6 @@ impl Client {
             confirm_limit: ConfirmLimit::default(),
             resumes: Turns::default(),
             is_closed: AtomicBool::new(false),
-            upgraded: Upgraded::default(),
             orders: Orders::default(),
             positions: Arc::default(),
             producers: Mutex::default(),

@@ -64,7 +64,6 @@ mod sync;
 mod timeout;
 mod topology;
 mod transport;
-mod upgraded;
 mod values;
 
 pub use broky_net::tls::{ClientTls, TlsError};

@@ -133,7 +133,7 @@ impl Message {
     }
 
     /// Lets the cluster remove this retained value when the room for values is short, oldest first. See
-    /// `MessageView::is_eviction`. Nodes of version 0.5 keep the value like any other.
+    /// `MessageView::is_eviction`.
     #[must_use]
     pub fn evictable(self) -> Self {
         self.with_terms(|terms| v1::Message { evictable: true, ..terms })

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use broky_proto::error::Status;
 use broky_proto::exact_pattern;
 use broky_proto::id::{Offset, Token};
 use broky_proto::v1::ValueRequest;
@@ -11,7 +10,7 @@ use bytes::Bytes;
 use crate::client::Client;
 use crate::message::Message;
 use crate::producer::{OnBacklogFull, ProducerOptions, PushError};
-use crate::stream::{OpenError, ask};
+use crate::stream::ask;
 use crate::subscription::{Received, SubscribeError, SubscribeOptions};
 use crate::transport::{CallError, ConnectError, Method};
 
@@ -67,14 +66,8 @@ impl Client {
             (!leader.address.is_empty()).then(|| leader.address.as_str().into())
         };
         // prost decodes `Bytes` as field 1 of a message. So the value in the `ValueResponse` keeps its encoding.
-        match ask::<Bytes>(&self.shared, Method::Value, &request, leader).await {
-            Ok(value) => (!value.is_empty()).then(|| checked(value)).transpose(),
-            // The node or the leader has an older version.
-            Err(OpenError::Refused(CallError::Refused { status, .. })) if status == Status::Unimplemented as u16 => {
-                self.stale_value(request.key, request.key_partition).await
-            }
-            Err(error) => Err(error.into()),
-        }
+        let value: Bytes = ask(&self.shared, Method::Value, &request, leader).await?;
+        (!value.is_empty()).then(|| checked(value)).transpose()
     }
 
     /// Like [`Client::value_in`], but accepts a value that may be old. Any in-sync copy answers, also at a node that is cut off

@@ -153,7 +153,7 @@ impl Position {
         self.encode(cluster_id, None)
     }
 
-    /// An id that is a little longer, but packs the offsets only now and then. Nodes before 0.6.0 reject it.
+    /// An id that is a little longer, but packs the offsets only now and then.
     pub(super) fn quick_id(&mut self, cluster_id: &[u8]) -> String {
         let Some(count) = u8::try_from(self.changes.len()).ok().filter(|count| *count <= ID_CHANGES_MAX) else {
             return self.id(cluster_id);

@@ -302,7 +302,7 @@ pub struct Resume {
     pub patterns: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub key_partitions: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// Replaces `cursors`. If the confirmation lacks `knows_packed`, the node has ignored it: subscribe again with `cursors`.
+    /// Replaces `cursors`.
     #[prost(message, optional, boxed, tag = "5")]
     pub packed: ::core::option::Option<::prost::alloc::boxed::Box<PackedCursors>>,
 }
@@ -397,13 +397,13 @@ pub struct Confirmed {
     pub vbuckets: u32,
     #[prost(uint64, tag = "4")]
     pub node_incarnation: u64,
-    /// Whether the node accepts `SubscribeRequest.progress`.
+    /// Always true, for clients of 0.7.0.
     #[prost(bool, tag = "5")]
     pub wants_progress: bool,
-    /// Whether the node knows `Start.latest`. If not, it starts with the next message.
+    /// Always true, for clients of 0.7.0.
     #[prost(bool, tag = "6")]
     pub knows_latest: bool,
-    /// Whether the node knows `Resume.packed`.
+    /// Always true, for clients of 0.7.0.
     #[prost(bool, tag = "7")]
     pub knows_packed: bool,
 }
@@ -976,7 +976,7 @@ pub struct Joined {
     /// Whether the coordinator has accepted `Join.takes_recalls`.
     #[prost(bool, tag = "4")]
     pub sends_recalls: bool,
-    /// Whether the coordinator knows postponing, and dead letters without a key.
+    /// Always true, for clients of 0.7.0.
     #[prost(bool, tag = "5")]
     pub knows_jobs: bool,
 }
@@ -1575,12 +1575,11 @@ pub enum SettleKind {
     AckTo = 1,
     /// Deliver the message again, to any member, after `delay_ms`.
     Nack = 2,
-    /// Make the message a dead letter. Without a dead letter key, this needs `Joined.knows_jobs`, and is a nack while an
-    /// older node lives.
+    /// Make the message a dead letter.
     DeadLetter = 3,
     /// Begin the message's deadline anew.
     Extend = 4,
-    /// Deliver the message again after `delay_ms`, and do not count this delivery. Needs `Joined.knows_jobs`.
+    /// Deliver the message again after `delay_ms`, and do not count this delivery.
     Postpone = 5,
 }
 impl SettleKind {
@@ -1902,8 +1901,7 @@ pub mod broker_client {
                 .insert(GrpcMethod::new("broky.v1.Broker", "Heartbeats"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Succeeds when all nodes know the fields 16 to 22 of `Message`, and fails with UNIMPLEMENTED while an older node lives. Call
-        /// this once before you push such a message, because an older node would ignore these fields.
+        /// Always succeeds. Clients of 0.7.0 call this before their first push with a delay, a priority or a condition.
         pub async fn upgraded(
             &mut self,
             request: impl tonic::IntoRequest<super::UpgradedRequest>,
@@ -1950,8 +1948,7 @@ pub mod broker_client {
                 .insert(GrpcMethod::new("broky.v1.Broker", "Responders"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads one retained value at its leader. The read sees every write that was acknowledged before the call. It fails with
-        /// UNIMPLEMENTED when this node or the leader has an older version: then subscribe with `Latest.all_keys`.
+        /// Reads one retained value at its leader. The read sees every write that was acknowledged before the call.
         pub async fn value(
             &mut self,
             request: impl tonic::IntoRequest<super::ValueRequest>,

@@ -6,7 +6,7 @@
 //!
 //! In a recreated or truncated topic, offsets and thus sequences are used again. The position then gets a new producer
 //! id, or broky would drop the new records as duplicates. The topic's id and the leader epoch reveal these two cases.
-//! They are headers of the stored message, because release 0.2 reads the payload and accepts no further fields in it.
+//! They are headers of the stored message, and older positions lack them.
 //!
 //! A killed source has pushed records beyond its stored position, and a new leader of Kafka can replace just those. So
 //! each leader epoch has its own producer id, which is stored before the epoch's first record.

@@ -72,7 +72,7 @@ pub enum GroupChangeError {
     /// The change exceeds a limit of the nodes, such as the largest `backlog_max`. The text names the limit.
     #[error("{0}")]
     LimitExceeded(String),
-    /// A node is too old for this change. Retry after all nodes are upgraded.
+    /// The change needs a newer release than a node has. Retry after all nodes are upgraded.
     #[error("not all nodes support this change of a group; upgrade them ({0})")]
     Unsupported(String),
     /// The node rejected the change for another reason, such as an invalid option or a missing permission.
@@ -106,22 +106,7 @@ impl From<OpenError> for GroupChangeError {
                 ErrorCode::BadPattern => Self::BadPattern(message),
                 ErrorCode::PositionAhead => Self::FutureTime(message),
                 ErrorCode::LimitExceeded => Self::LimitExceeded(message),
-                // An older node does not know this first request.
-                ErrorCode::Unimplemented | ErrorCode::ProtocolViolation => Self::Unsupported(message),
-                ErrorCode::Malformed
-                    if ["has no known action", "unknown group option `rate`"]
-                        .iter()
-                        .any(|it| message.ends_with(it)) =>
-                {
-                    Self::Unsupported(format!("this needs version 0.5.0 at all nodes: {message}"))
-                }
-                ErrorCode::Malformed
-                    if ["unknown group option `time_limit_ms`", "unknown group option `fair`"]
-                        .iter()
-                        .any(|it| message.ends_with(it)) =>
-                {
-                    Self::Unsupported(format!("this needs version 0.6.0 at all nodes: {message}"))
-                }
+                ErrorCode::Unimplemented => Self::Unsupported(message),
                 code => Self::Refused { code, reason: message },
             },
             OpenError::Refused(error) => Self::InvalidResponse(error.to_string()),

@@ -1,6 +1,6 @@
 //! [`GroupDefinition`]: the patterns and options of a group, as its coordinator reports them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_proto::v1;
@@ -8,19 +8,6 @@ use bytes::Bytes;
 
 /// The ack deadline of a group that states none.
 const ACK_DEADLINE: Duration = Duration::from_secs(30);
-/// The options that every node knows.
-const BASIC_OPTIONS: [&str; 5] = ["mode", "start", "ack_deadline_ms", "max_attempts", "dead_letter_key"];
-/// The options that older nodes refuse, each with the value that a coordinator assumes when a rejoin omits it.
-const LATER_OPTIONS: [(&str, &str); 8] = [
-    ("fair", "false"),
-    ("time_limit_ms", "0"),
-    ("rate", "none"),
-    ("idle_ms", ""),
-    ("backoff_ms", "0"),
-    ("backoff_max_ms", "30000"),
-    ("backlog_max", "0"),
-    ("when_full", "drop_oldest"),
-];
 
 /// The patterns and options of a consumer group.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -37,13 +24,6 @@ pub struct GroupDefinition {
 }
 
 impl GroupDefinition {
-    /// The definition that a member assumes until a coordinator reports one. Nodes of version 0.2.0 report none, and
-    /// accept a member only with exactly the group's options.
-    pub(super) fn stated(join: &v1::Join) -> Self {
-        let v1::Join { patterns, key_partitions, options, .. } = join.clone();
-        Self { patterns, key_partitions, options: options.into_iter().collect(), seeks: 0 }
-    }
-
     /// How long a member may work on a message without extending its deadline.
     #[must_use]
     pub fn ack_deadline(&self) -> Duration {
@@ -72,17 +52,6 @@ impl GroupDefinition {
     /// Whether the group keeps the messages of each key_partition in order.
     pub(super) fn is_ordered(&self) -> bool {
         self.options.get("mode").is_some_and(|mode| mode != "round_robin")
-    }
-
-    /// The options for a rejoin, from which the coordinator creates the group again if its records are lost. During an
-    /// upgrade, the next coordinator may be an older node. So newer options are omitted while they have their defaults.
-    /// An empty `dead_letter_key` is omitted too, because an older node demands the permission to push to it.
-    pub(super) fn rejoin_options(&self) -> HashMap<String, String> {
-        let is_needed = |(name, value): &(&String, &String)| {
-            BASIC_OPTIONS.contains(&name.as_str()) && !value.is_empty()
-                || LATER_OPTIONS.iter().any(|(later, default)| name == later && value != default)
-        };
-        self.options.iter().filter(is_needed).map(|(name, value)| (name.clone(), value.clone())).collect()
     }
 }
 

@@ -70,7 +70,7 @@ pub enum EnqueueError {
     /// The backlog of the group is full. The text names the cause and the cure. Retry later.
     #[error("{0}")]
     Full(String),
-    /// The job is invalid, the user lacks a permission, or a node is too old. The same call fails again.
+    /// The job is invalid, or the user lacks a permission. The same call fails again.
     #[error("rejected ({}): {reason}", code.name())]
     Rejected {
         /// The broker's error code.
@@ -225,7 +225,7 @@ impl IntoFuture for Enqueue {
 }
 
 impl Enqueued {
-    /// The due times of a schedule's next three runs. Empty for another job, and from a node of version 0.5.0.
+    /// The due times of a schedule's next three runs. Empty for another job.
     pub fn next_due(self) -> impl Iterator<Item = SystemTime> {
         let times = self.next_due_ms.into_iter().filter(|ms| *ms > 0);
         times.filter_map(|ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms)))

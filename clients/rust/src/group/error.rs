@@ -79,14 +79,6 @@ impl GroupError {
         match error {
             CallError::Refused { code: ErrorCode::GroupMismatch, message, .. } => Self::Mismatch(message),
             CallError::Refused { code: ErrorCode::BadPattern, message, .. } => Self::BadPattern(message),
-            CallError::Refused { code: ErrorCode::ProtocolViolation, message, .. }
-                if message.contains("unknown settlement") =>
-            {
-                Self::Refused {
-                    code: ErrorCode::Unimplemented,
-                    reason: "postponing needs version 0.4.0 at all nodes".to_owned(),
-                }
-            }
             CallError::Refused { code, message: reason, .. } => Self::Refused { code, reason },
             CallError::Connection(_) | CallError::Invalid(_) | CallError::TimedOut(_) => Self::Open(error),
         }

@@ -67,7 +67,7 @@ pub struct Job {
     pub failures: u32,
     /// The cause of the latest failure, or empty: the member's error, or the group's text for a crash or a deadline.
     pub error: String,
-    /// The name of the member at the latest failure. Empty without a failure, and at nodes of version 0.5.0.
+    /// The name of the member at the latest failure. Empty without a failure.
     pub failed_by: String,
     /// The time of that failure.
     pub failed_at: Option<SystemTime>,
@@ -105,10 +105,10 @@ pub struct JobPage {
     pub free_bytes: u64,
     /// Whether further jobs may wait in the log, because the backlog is full or a vbucket is not available.
     pub has_unread: bool,
-    /// After [`Jobs::since`]: the group had read all its jobs below these positions. Empty at older nodes.
+    /// After [`Jobs::since`]: the group had read all its jobs below these positions.
     #[doc(hidden)]
     pub positions: Vec<v1::Cursor>,
-    /// The room for jobs from a backup. 0 at older nodes.
+    /// The room for jobs from a backup.
     #[doc(hidden)]
     pub restore_bytes: u64,
     /// No job that is enqueued after this page has a lower offset.

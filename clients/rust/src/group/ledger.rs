@@ -176,20 +176,6 @@ impl Ledger {
         self.held.values_mut().for_each(|held| held.is_outdated = true);
     }
 
-    /// Turns dead letters into nacks, because the group has no dead letter key, and its coordinator needs one.
-    pub(super) fn withdraw_dead_letters(&mut self) {
-        self.recent.retain(|settled| settled.decision != Decision::DeadLetter);
-        let letters = self.unsent.iter_mut().filter(|settlement| settlement.kind() == SettleKind::DeadLetter);
-        letters.for_each(|letter| letter.set_kind(SettleKind::Nack));
-    }
-
-    /// Turns postponements without a delay into nacks, because the coordinator does not know them.
-    pub(super) fn withdraw_releases(&mut self) {
-        self.recent.retain(|settled| settled.decision != Decision::Postpone(Duration::ZERO));
-        let releases = self.unsent.iter_mut().filter(|it| it.kind() == SettleKind::Postpone && it.delay_ms == 0);
-        releases.for_each(|release| release.set_kind(SettleKind::Nack));
-    }
-
     /// Gives up all held messages, without a failure. Only enqueued jobs get a settlement: their group must know that they have
     /// begun, for the outcome of a cancellation.
     pub(super) fn release_all(&mut self) {

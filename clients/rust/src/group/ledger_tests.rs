@@ -99,16 +99,6 @@ fn settlements_from_before_a_seek_hide_no_replay() {
 }
 
 #[test]
-fn dead_letter_returns_when_the_group_loses_its_key() {
-    let mut ledger = joined(10);
-    let delivery = receive(&mut ledger, 1);
-    ledger.settle(delivery, Decision::DeadLetter, Instant::now());
-    ledger.withdraw_dead_letters();
-    assert_eq!(sent(&mut ledger), [(1, SettleKind::Nack, 0)]);
-    receive(&mut ledger, 1);
-}
-
-#[test]
 fn credit_is_renewed_when_the_node_has_used_half_of_it() {
     let mut ledger = joined(4);
     let deliveries = [1, 2, 3, 4].map(|offset| receive(&mut ledger, offset));

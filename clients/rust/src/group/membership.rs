@@ -43,7 +43,7 @@ enum LastRequest {
 #[derive(Default)]
 pub struct Membership {
     ledger: Ledger,
-    /// The latest definition that a coordinator has reported. Before that, the one that the application has stated.
+    /// The latest definition that a coordinator has reported.
     definition: GroupDefinition,
     /// The coordinator's epoch. `None` until the coordinator has confirmed the current stream.
     epoch: Option<Epoch>,
@@ -56,8 +56,6 @@ pub struct Membership {
     contact: Option<Contact>,
     /// Whether the coordinator sends recalls, and reads the answers to them.
     has_recalls: bool,
-    /// Whether the coordinator keeps dead letters without a key.
-    knows_jobs: bool,
     /// Whether the application takes no further message.
     is_draining: bool,
     /// The fields `returned`, `kept` and `expired` of the next request.
@@ -99,7 +97,7 @@ impl Membership {
     /// Creates a member that has not joined yet.
     #[must_use]
     pub fn new(join: &Join) -> Self {
-        Self { ledger: Ledger::new(join.credit), definition: GroupDefinition::stated(join), ..Self::default() }
+        Self { ledger: Ledger::new(join.credit), ..Self::default() }
     }
 
     /// Begins a stream, and returns its first request: `join` with the member's messages and credit. A member that has joined
@@ -120,8 +118,9 @@ impl Membership {
         if self.cluster.is_none() {
             return join;
         }
-        let options = self.definition.rejoin_options();
-        let GroupDefinition { patterns, key_partitions, seeks, .. } = self.definition.clone();
+        // With these, the coordinator creates the group again if its records are lost.
+        let GroupDefinition { patterns, key_partitions, options, seeks } = self.definition.clone();
+        let options = options.into_iter().collect();
         Join { patterns, key_partitions, options, seeks, is_rejoin: true, ..join }
     }
 
@@ -205,14 +204,7 @@ impl Membership {
 
     /// Queues the application's decision about a message.
     pub fn settle(&mut self, delivery: Delivery, decision: Decision, now: Instant) {
-        let lacks_key =
-            decision == Decision::DeadLetter && self.definition.dead_letter_key().is_none() && !self.knows_jobs;
-        let lacks_release = decision == Decision::Postpone(Duration::ZERO) && !self.knows_jobs;
-        self.ledger.settle(
-            delivery,
-            if lacks_key || lacks_release { Decision::Nack(Duration::ZERO) } else { decision },
-            now,
-        );
+        self.ledger.settle(delivery, decision, now);
     }
 
     /// Adds a reason to the settlement that [`Membership::settle`] has just queued.
@@ -289,10 +281,6 @@ impl Membership {
                 return Err(loss);
             }
             self.has_recalls = response.sends_recalls;
-            self.knows_jobs = response.knows_jobs;
-            if !self.knows_jobs {
-                self.ledger.withdraw_releases();
-            }
             (self.cluster, self.lineage) = (Some(cluster), response.lineage.or(self.lineage));
         }
         if let Some(definition) = response.definition {
@@ -363,9 +351,6 @@ impl Membership {
         if definition.seeks != self.definition.seeks {
             self.messages.drain(..).for_each(|waiting| self.ledger.forget(waiting.delivery));
             self.ledger.handle_seek();
-        }
-        if definition.dead_letter_key().is_none() && !self.knows_jobs {
-            self.ledger.withdraw_dead_letters();
         }
         self.definition = definition;
     }

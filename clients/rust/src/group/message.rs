@@ -128,7 +128,6 @@ impl GroupMessage {
     }
 
     /// Like [`nack_after`](Self::nack_after), for a message that has not failed. It uses no attempt. Both wait for at most 49 days.
-    /// While a node of version 0.3.0 lives, a delay above zero ends the membership with an error.
     pub fn postpone(mut self, delay: Duration) {
         self.decision = Decision::Postpone(delay);
     }
@@ -141,8 +140,7 @@ impl GroupMessage {
         self
     }
 
-    /// Makes the message a dead letter. It stays with the group, or goes to the group's dead letter key if there is one. Without
-    /// that key, this is the same as [`nack`](Self::nack) while a node of version 0.3.0 lives.
+    /// Makes the message a dead letter. It stays with the group, or goes to the group's dead letter key if there is one.
     pub fn dead_letter(mut self) {
         self.decision = Decision::DeadLetter;
     }

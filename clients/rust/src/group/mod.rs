@@ -149,7 +149,7 @@ impl GroupMember {
         self.session.with_definition(|definition| definition.options.contains_key("rate"))
     }
 
-    /// The group's present patterns and options. With a node of version 0.2.0, only those that this member has stated.
+    /// The group's present patterns and options.
     #[must_use]
     pub fn definition(&self) -> GroupDefinition {
         self.session.with_definition(Clone::clone)

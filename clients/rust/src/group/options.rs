@@ -73,7 +73,7 @@ macro_rules! option_setters {
         }
 
         /// Sets the longest time of one run of a job, from 10 ms to 30 days. After it, the attempt fails, and a worker aborts
-        /// its handler. Default zero: no limit. Nodes of version 0.5.0 refuse this option.
+        /// its handler. Default zero: no limit.
         pub fn time_limit(self, limit: Duration) -> Self {
             self.option("time_limit_ms", crate::message::millis_up(limit).to_string())
         }
@@ -90,7 +90,7 @@ macro_rules! option_setters {
         }
 
         /// Sets the limit for the group's unsettled messages, in bytes: from 64 KiB to a third of the nodes' `--memory`.
-        /// Default 0: a quarter of `--memory`. Nodes of version 0.2.0 refuse this option.
+        /// Default 0: a quarter of `--memory`.
         pub fn backlog_max(self, bytes: u64) -> Self {
             self.option("backlog_max", bytes.to_string())
         }
@@ -117,13 +117,13 @@ macro_rules! option_setters {
         }
 
         /// Limits the whole group to this many deliveries a second, evenly spaced. 0 pauses the group, and `f64::INFINITY`
-        /// removes the limit. Default: no limit. It needs version 0.5.0 at all nodes.
+        /// removes the limit. Default: no limit.
         pub fn rate(self, per_second: f64) -> Self {
             self.option("rate", if per_second == f64::INFINITY { "none".to_owned() } else { per_second.to_string() })
         }
 
         /// Sets whether the key_partitions take turns, without a limit for each. Default: jobs run in the order of their
-        /// arrival. It needs the mode round robin, and version 0.6.0 at all nodes.
+        /// arrival. It needs the mode round robin.
         pub fn fair(self, is_fair: bool) -> Self {
             self.option("fair", is_fair.to_string())
         }

@@ -91,11 +91,6 @@ impl Recent {
         self.all.get_mut(index.get(&id)?.wrapping_sub(self.forgotten))
     }
 
-    pub(super) fn retain(&mut self, is_kept: impl Fn(&Settled) -> bool) {
-        self.all.retain(is_kept);
-        self.drop_index();
-    }
-
     /// Frees the index, which [`Recent::find`] rebuilds on demand. Call this when the member joins again.
     pub(super) fn drop_index(&mut self) {
         self.index = None;

@@ -21,13 +21,11 @@ pub(super) struct Response {
     pub(super) recalled: Vec<MessageId>,
     /// In the first response of a stream: whether the coordinator sends recalls.
     pub(super) sends_recalls: bool,
-    /// In the first response of a stream: whether the coordinator keeps dead letters without a key.
-    pub(super) knows_jobs: bool,
     /// Confirms that the member has joined, with the coordinator's epoch and the cluster id. Set only in the first
     /// response of a stream.
     pub(super) joined: Option<(Epoch, ClusterId)>,
     /// The lineage of the vbucket that stores the group's progress. This number changes when that vbucket loses all its
-    /// data. Only the first response of a stream has it. Nodes of older broky versions never send it.
+    /// data. Only the first response of a stream has it.
     pub(super) lineage: Option<Lineage>,
     /// The group's patterns and options. Set in the first response of a stream, and after an update.
     pub(super) definition: Option<GroupDefinition>,
@@ -97,7 +95,7 @@ impl Response {
             .for_each(|at| messages.get_mut(*at as usize).into_iter().for_each(|it| it.is_retried = true));
         let gaps = rest.gaps.iter().map(|gap| Gap::new(gap).ok_or_else(|| invalid("an impossible gap")));
         let definition = rest.definition.map(GroupDefinition::from);
-        // The node adds the number of seeks to the lineage, so that older clients also drop their settlements at a seek.
+        // The node adds the number of seeks to the lineage, so that clients that read no definitions also drop their settlements at a seek.
         let seeks = definition.as_ref().map_or(0, |definition| definition.seeks);
         let lineage = rest.joined.as_ref().and_then(|joined| joined.lineage);
         let lineage = lineage.map(|lineage| Lineage(lineage.wrapping_sub(seeks)));
@@ -106,7 +104,6 @@ impl Response {
         };
         let recalled = rest.recalled.iter().filter_map(id).collect();
         let sends_recalls = rest.joined.as_ref().is_some_and(|joined| joined.sends_recalls);
-        let knows_jobs = rest.joined.as_ref().is_some_and(|joined| joined.knows_jobs);
         let joined = rest.joined.map(|joined| match ClusterId::from_bytes(&joined.cluster_id) {
             Some(cluster) => Ok((Epoch(joined.epoch), cluster)),
             None => Err(invalid("a cluster id that has not 16 bytes")),
@@ -115,7 +112,6 @@ impl Response {
             messages,
             recalled,
             sends_recalls,
-            knows_jobs,
             gaps: gaps.collect::<Result<_, _>>()?,
             joined: joined.transpose()?,
             lineage,

@@ -68,8 +68,6 @@ use crate::transport::Dialing;
 pub struct Producer {
     pub(crate) lanes: Arc<Lanes>,
     message_bytes_max: usize,
-    shared: Arc<Shared>,
-    runtime: tokio::runtime::Handle,
 }
 
 impl Producer {
@@ -80,7 +78,7 @@ impl Producer {
         let patience = options.delivery_timeout.min(options.silence_timeout);
         let lanes = Arc::new(Lanes::new(options));
         keeper::start(Arc::clone(&lanes), Arc::clone(shared), dialing, patience);
-        Self { lanes, message_bytes_max, shared: Arc::clone(shared), runtime: tokio::runtime::Handle::current() }
+        Self { lanes, message_bytes_max }
     }
 
     /// Appends a message to the open batch and returns the ticket for its outcome. Waits only while unsettled messages
@@ -90,8 +88,7 @@ impl Producer {
     ///
     /// # Errors
     /// [`PushError::MessageTooLarge`] and [`PushError::Closed`]; in both cases nothing was sent. The ticket reports
-    /// every other error. A message with a delay, a priority or a condition also fails here until a node has confirmed that all
-    /// nodes know these.
+    /// every other error.
     #[inline]
     pub async fn push(&self, message: impl AsMessage) -> Result<Ticket, PushError> {
         match self.append(&message, Ticket::new) {
@@ -120,13 +117,9 @@ impl Producer {
     ///
     /// # Errors
     /// The same errors as [`Producer::push`], and [`PushError::WouldBlock`] when unsettled messages fill
-    /// [`ProducerOptions::in_flight_bytes_max`]. The first message of a client with a delay, a priority or a condition gets that
-    /// error too, while the client asks for the versions of the nodes.
+    /// [`ProducerOptions::in_flight_bytes_max`].
     #[inline]
     pub fn try_push(&self, message: impl AsMessage) -> Result<Ticket, PushError> {
-        if !message.terms().is_empty() {
-            self.shared.try_upgraded(&self.runtime)?;
-        }
         Ok(self.append(&message, Ticket::new)?.0)
     }
 
@@ -206,9 +199,6 @@ impl Producer {
         appended: Result<(T, bool), PushError>,
         handle: impl Fn(&Arc<Outcomes>, u32) -> T,
     ) -> Result<T, PushError> {
-        if !message.terms().is_empty() {
-            self.shared.check_upgraded().await?;
-        }
         let (handle, is_closed) = match appended {
             Err(PushError::WouldBlock) => self.lanes.when_room(|| self.append(message, &handle)).await?,
             appended => appended?,
@@ -229,9 +219,6 @@ impl Producer {
         message: &impl AsMessage,
         handle: impl FnOnce(&Arc<Outcomes>, u32) -> T,
     ) -> Result<(T, bool), PushError> {
-        if !message.terms().is_empty() && !self.shared.is_upgraded() {
-            return Err(PushError::WouldBlock);
-        }
         let encoder = Encoder::of(message);
         if encoder.message_len() > self.message_bytes_max {
             return Err(PushError::MessageTooLarge { bytes: encoder.message_len(), bytes_max: self.message_bytes_max });

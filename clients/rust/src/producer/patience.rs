@@ -17,8 +17,8 @@ pub struct Patience {
     address: Option<Arc<str>>,
     /// Whether a cluster map has named that address as a leader during the stream.
     has_led: bool,
-    /// The streams to that address that have timed out since its last quick answer. Each doubles the limit. A proxy or a
-    /// node of an older version sends no heartbeats, so a slow link would otherwise fail each attempt.
+    /// The streams to that address that have timed out since its last quick answer. Each doubles the limit. A proxy can
+    /// hold back the heartbeats, so a slow link would otherwise fail each attempt.
     timeouts: u32,
     /// The longest recent wait for an answer. On a saturated link, TCP can stall for several such waits.
     slowest: Duration,

@@ -47,9 +47,6 @@ pub(crate) async fn push(
         return Ok(Vec::new());
     }
     let request = request(numbers, messages)?;
-    if messages.iter().any(|message| !message.terms().is_empty()) {
-        shared.check_upgraded().await?;
-    }
     let response = match exchange(shared, request.clone()).await {
         // The next connection has a fresh token.
         Err(PushError::Rejected { code: ErrorCode::Unauthenticated, retry: true, .. }) => {
@@ -113,10 +110,10 @@ fn results(messages: usize, response: PushResponse) -> Result<Results, PushError
     for outcome in response.outcomes {
         let settled = match outcome.kind() {
             OutcomeKind::Committed => Settled::Committed { duplicate: outcome.duplicate },
-            OutcomeKind::Rejected => {
-                Settled::Failed(rejection(&outcome))
+            OutcomeKind::Rejected => Settled::Failed(rejection(&outcome)),
+            OutcomeKind::Unknown | OutcomeKind::Unspecified => {
+                Settled::Failed(PushError::Unknown { reason: outcome.reason.into() })
             }
-            OutcomeKind::Unknown | OutcomeKind::Unspecified => Settled::Failed(PushError::Unknown { reason: outcome.reason.into() }),
         };
         outcomes.settle(outcome.first, outcome.count, messages, &settled);
     }

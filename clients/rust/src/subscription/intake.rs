@@ -59,12 +59,8 @@ pub(super) struct Intake {
     shared: Arc<SharedPositions>,
     /// The process that has confirmed the current stream.
     confirmed_by: Option<Incarnation>,
-    /// Whether the latest node knows packed cursors. Then the next one is likely to know them too.
-    pub(super) knows_packed: bool,
     /// Whether the subscription must ask for its cursors, because the node has named an unknown checkpoint.
     pub(super) lacks_cursors: bool,
-    /// Whether the node wants progress reports. Nodes of older broky versions do not.
-    pub(super) wants_progress: bool,
     /// Whether the subscription waits for retained values. Until the subscription has all of them, it has no position
     /// to resume at.
     pub(super) awaits_latest: bool,
@@ -80,9 +76,7 @@ impl Intake {
             cursors,
             shared,
             confirmed_by: None,
-            knows_packed: false,
             lacks_cursors: false,
-            wants_progress: false,
             awaits_latest,
             expired: 0,
             spare: Arc::default(),
@@ -145,11 +139,6 @@ impl Intake {
         if let Some(confirmed) = &rest.confirmed {
             self.cursors.handle_confirmed(confirmed).map_err(violation)?;
             self.confirmed_by = Some(Incarnation(confirmed.node_incarnation));
-            self.knows_packed = confirmed.knows_packed;
-            self.wants_progress = confirmed.wants_progress;
-            if self.awaits_latest && !confirmed.knows_latest {
-                return Err(invalid("the node is too old to send retained values"));
-            }
         }
         if self.confirmed_by.is_none() {
             return Err(invalid("a delivery before the confirmation"));

@@ -310,9 +310,7 @@ impl Subscription {
 
     /// Reports to the node how many messages the application has taken from the current stream, if a report is due.
     fn report_progress(&mut self) {
-        if self.intake.wants_progress
-            && let Some(progress) = self.taken_from_stream.report(Instant::now())
-        {
+        if let Some(progress) = self.taken_from_stream.report(Instant::now()) {
             self.upstream.report(progress);
         }
     }

@@ -89,9 +89,6 @@ impl Opener {
     ///
     /// The values include every write that was acknowledged before the subscription was opened. A node that cannot confirm
     /// that refuses the subscription: see [`Opener::stale`].
-    ///
-    /// A node of version 0.2.0 treats this like `latest`. During an upgrade, a newer node can wait without end for the
-    /// values of such a leader, so set a timeout.
     pub fn all_values(mut self) -> Self {
         self.latest = Some(v1::Latest { all_keys: true });
         self

@@ -53,7 +53,7 @@ impl ResumeToken {
     /// and key_partitions. For example, a token from `orders.*` covers `orders.eu.*`, but not `*`.
     ///
     /// If the result is false, resuming with `options` can skip messages that the earlier subscription never received.
-    /// Always true for tokens from older broky versions, which store no patterns.
+    /// Always true for a token that stores no patterns.
     #[must_use]
     pub fn covers(&self, options: &SubscribeOptions) -> bool {
         let v1::Resume { patterns, key_partitions, .. } = &self.resume;

@@ -6,7 +6,6 @@ use std::task::{Context, Poll};
 use broky_proto::frame::encode;
 use broky_proto::v1::{self, ErrorCode};
 use bytes::Bytes;
-use prost::Message as _;
 
 use super::opener::Freshness;
 use super::progress::Taken;
@@ -46,7 +45,6 @@ impl Call for Subscribe {
 impl Subscription {
     /// Opens the subscription's first stream, at the position `options.start`.
     pub(super) async fn open_first(&mut self) -> Result<(), SubscribeError> {
-        self.intake.knows_packed = false;
         if let Start::Resume(token) = &self.options.start
             && !self.intake.awaits_latest
         {
@@ -88,7 +86,7 @@ impl Subscription {
             true => v1::Start { start: Some(v1::start::Start::Latest(self.latest)) },
             false => self.intake.cursors.start(self.options.start.to_proto()),
         };
-        if let Some(v1::start::Start::Resume(resume)) = start.start.as_mut().filter(|_| self.intake.knows_packed) {
+        if let Some(v1::start::Start::Resume(resume)) = &mut start.start {
             resume.pack();
         }
         let client_id = self.shared.positions.client_id;
@@ -110,12 +108,6 @@ impl Subscription {
 
     /// Starts to read from a new stream. Also handles the first delivery, which the node sent to confirm the stream.
     fn handle_opened(&mut self, opened: Opened) -> Result<(), SubscribeError> {
-        if self.intake.knows_packed && !knows_packed(&opened.first) {
-            // An older node has ignored the packed cursors, and begun with its next message.
-            self.intake.knows_packed = false;
-            self.state = State::Opening(Box::pin(self.opening().run(None, None)));
-            return Ok(());
-        }
         if self.intake.awaits_latest {
             self.intake.cursors.clear();
         }
@@ -126,10 +118,7 @@ impl Subscription {
         self.reconnects.last_failure.set(None);
         let taken = self.intake.handle_delivery(opened.first)?;
         self.left = taken.batch.map(|batch| Left { batch, gap: 0, message: 0 });
-        let is_old = self.until.is_some() && !self.intake.wants_progress;
-        let is_old =
-            is_old.then(|| SubscribeError::Options("the node is too old for a subscription that ends".to_owned()));
-        self.state = match taken.error.or(is_old) {
+        self.state = match taken.error {
             Some(error) => State::Failed(error),
             None => State::Open(Box::new(opened.stream)),
         };
@@ -265,9 +254,4 @@ impl Subscription {
         }
         Poll::Pending
     }
-}
-
-/// Whether the node that has sent this first delivery knows packed cursors.
-fn knows_packed(first: &[u8]) -> bool {
-    v1::Delivery::decode(first).is_ok_and(|first| first.confirmed.is_some_and(|confirmed| confirmed.knows_packed))
 }

@@ -79,8 +79,7 @@ impl Topology {
         let leader = |(index, epoch): (u32, u64)| ((index as usize).checked_sub(1), Epoch(epoch));
         let mut leaders = response.leaders.into_iter().zip(response.epochs).map(leader);
         let leaders = VBucketMap::new(vbuckets, |_| leaders.next().unwrap_or_default());
-        // Nodes of older broky versions send no `groups`. Then every vbucket gets the placeholder 0, as if all had the
-        // same replica set.
+        // The vbuckets that `groups` omits count as one replica set.
         let mut groups = response.groups.into_iter();
         let groups = VBucketMap::new(vbuckets, |_| groups.next().unwrap_or_default());
         let map_version = MapVersion(response.map_version);
@@ -120,7 +119,7 @@ impl Topology {
         self.vbuckets.get()
     }
 
-    /// The limit for an encoded message, in bytes. `None` when the node's version is too old to report the limit.
+    /// The limit for an encoded message, in bytes. `None` when the node reports none.
     #[must_use]
     pub fn message_bytes_max(&self) -> Option<usize> {
         self.message_bytes_max

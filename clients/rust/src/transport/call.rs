@@ -25,7 +25,6 @@ pub(crate) enum Method {
     Copies,
     Topology,
     Heartbeats,
-    Upgraded,
     Responders,
     Value,
 }
@@ -40,7 +39,6 @@ impl Method {
             Self::Copies => "Copies",
             Self::Topology => "Topology",
             Self::Heartbeats => "Heartbeats",
-            Self::Upgraded => "Upgraded",
             Self::Responders => "Responders",
             Self::Value => "Value",
         }
@@ -134,7 +132,11 @@ impl Responses {
 }
 
 /// Tells the token of the connection about an error, which may become retryable there.
-fn note_rejection(mut status: Option<Result<(), CallError>>, headers: &http::HeaderMap, bearer: Option<&Bearer>) -> Option<Result<(), CallError>> {
+fn note_rejection(
+    mut status: Option<Result<(), CallError>>,
+    headers: &http::HeaderMap,
+    bearer: Option<&Bearer>,
+) -> Option<Result<(), CallError>> {
     if let (Some(Err(error)), Some(bearer)) = (&mut status, bearer) {
         bearer.handle_error(error, status::cause_of(headers));
     }

@@ -3,8 +3,8 @@
 //! Each connection has a `Heartbeats` call. For the calls that it *covers*, each received byte shows life, so an idle
 //! subscription needs no traffic and no timer.
 //!
-//! A node of an older version covers no call. A proxy can send calls to different nodes, and then some are not covered.
-//! In both cases, the bytes of one call say nothing about another one.
+//! A proxy can send calls to different nodes, and then some are not covered. The bytes of one call then say nothing about
+//! another one.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -47,7 +47,7 @@ pub enum CallError {
 const RETRYABLE_STATUS: [u16; 6] = [1, 2, 4, 8, 10, 14];
 /// The status that the client gives to a rejected token while it gets a newer one: aborted.
 pub(super) const RENEWAL_STATUS: u16 = 10;
-/// An error keeps this many bytes of a text from the peer. Nodes send less; proxies and old nodes may send more.
+/// An error keeps this many bytes of a text from the peer. Nodes send less; proxies may send more.
 const TEXT_BYTES_MAX: usize = 4 << 10;
 
 impl CallError {

@@ -106,9 +106,6 @@ async fn rejected_message_goes_to_the_dead_letter_key() {
     next(&mut member).await.dead_letter();
     broker.until("the dead letter", |state| state.groups["g"].dead_letters == [0]).await;
     assert_eq!(until_settled(&broker, 0).await.redeliveries, 0);
-    let mut other = client.group("other", ["*"]).start(GroupStart::Earliest).await.unwrap();
-    next(&mut other).await.dead_letter();
-    assert_eq!(next(&mut other).await.attempt(), 2, "without a key the message comes again");
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use broky_client::{CallError, Client, ErrorCode, GroupChangeError, GroupMessage, GroupSeek, GroupStart, WhenFull};
 use broky_proto::v1::{self, GroupAction};
 
-use crate::group::{next, numbers, push, start, take, until_settled};
+use crate::group::{numbers, push, start, take, until_settled};
 use crate::support::{Broker, in_time, use_virtual_time};
 
 fn options(pairs: &[(&str, &str)]) -> HashMap<String, String> {
@@ -72,7 +72,6 @@ async fn refused_change_has_a_typed_error() {
         (ErrorCode::PositionAhead, GroupChangeError::FutureTime(reason())),
         (ErrorCode::LimitExceeded, GroupChangeError::LimitExceeded(reason())),
         (ErrorCode::Unimplemented, GroupChangeError::Unsupported(reason())),
-        (ErrorCode::ProtocolViolation, GroupChangeError::Unsupported(reason())),
         (ErrorCode::Denied, GroupChangeError::Refused { code: ErrorCode::Denied, reason: reason() }),
     ] {
         broker.lock().refuse_changes.push_back(code);
@@ -81,11 +80,10 @@ async fn refused_change_has_a_typed_error() {
 }
 
 #[tokio::test]
-async fn rejoin_has_the_latest_definition_without_defaults_that_old_nodes_refuse() {
+async fn rejoin_has_the_latest_definition() {
     let (broker, client) = start().await;
     let member = client.group("g", ["*"]).await.unwrap();
-    let pairs = [("ack_deadline_ms", "5000"), ("backlog_max", "0"), ("when_full", "reject"), ("future", "1")];
-    let pairs = [&pairs[..], &[("dead_letter_key", "")]].concat();
+    let pairs = [("ack_deadline_ms", "5000"), ("backlog_max", "0"), ("when_full", "reject"), ("dead_letter_key", "")];
     broker.lock().groups["g"].announce(&definition(&pairs, 0));
     in_time(async {
         while member.definition().ack_deadline() != Duration::from_secs(5) {
@@ -97,23 +95,7 @@ async fn rejoin_has_the_latest_definition_without_defaults_that_old_nodes_refuse
     broker.until("the member joins again", |state| state.joins.len() >= 2).await;
     let joins = broker.lock().joins.clone();
     assert_eq!((joins[0].1.is_rejoin, joins[0].1.options.len(), joins[1].1.is_rejoin), (false, 0, true));
-    assert_eq!(joins[1].1.options, options(&[("ack_deadline_ms", "5000"), ("when_full", "reject")]));
-}
-
-#[tokio::test]
-async fn member_uses_the_dead_letter_key_that_the_group_reports() {
-    let (broker, client) = start().await;
-    // The member states a key, but the group reports that it has none.
-    broker.lock().definition = Some(definition(&[("dead_letter_key", "")], 0));
-    let mut member = client.group("g", ["*"]).dead_letter_key("dead").await.unwrap();
-    push(&client, 0..1).await;
-    next(&mut member).await.dead_letter();
-    let again = next(&mut member).await;
-    broker.lock().groups["g"].announce(&definition(&[("dead_letter_key", "dead")], 0));
-    push(&client, 1..2).await;
-    next(&mut member).await.ack();
-    again.dead_letter();
-    broker.until("the dead letter", |state| state.groups["g"].dead_letters == [0]).await;
+    assert_eq!(joins[1].1.options, options(&pairs));
 }
 
 #[tokio::test]

@@ -359,3 +359,11 @@ async fn push_sends_by_itself_only_after_lone_pushes() {
     assert_eq!(sizes, [1, 99, 100]);
     check_order(&broker);
 }
+
+#[tokio::test]
+async fn first_delayed_push_does_not_block() {
+    let (_broker, client) = start().await;
+    let producer = client.producer().unwrap();
+    let ticket = producer.try_push(Message::new("k", "later").delay(Duration::from_secs(60))).unwrap();
+    in_time(ticket).await.unwrap();
+}

@@ -1,7 +1,7 @@
 //! How client and server agree on the plain framing.
 //!
 //! The client's *offer* is a valid start of HTTP/2: the preface, and a SETTINGS frame with one unknown setting. A node that
-//! knows the framing answers with its own magic bytes. A proxy or an older node ignores the setting (RFC 9113, section
+//! knows the framing answers with its own magic bytes. A proxy ignores the setting (RFC 9113, section
 //! 6.5.2), and answers in HTTP/2. The client then continues in HTTP/2 on the same connection.
 //!
 //! So the client remembers nothing about an address, and a load balancer may mix versions. The price is one round trip.

@@ -6,7 +6,7 @@ death of a worker, so that count is only an upper bound. When it reaches the cho
 The task that finds all parts *claims* the callback. Only that task can claim it again: when its worker dies before the
 callback is sent, its next run sends it.
 
-Workers of 0.5.0 read the same count, so it must stay one value. To keep conflicts rare, the threads of a process count
+All workers share that count, which is one value. To keep conflicts rare, the threads of a process count
 together, and processes back off.
 
 The state expires when the chord is idle. The other values live twice as long, and a returning task renews them when the
@@ -53,7 +53,7 @@ class State(NamedTuple):
     returns: int = 0
     claimant: str | None = None
     epoch: bytes = b""
-    """Changes with each correction of `returns`. It is a header, because 0.5.0 rejects further fields."""
+    """Changes with each correction of `returns`. It is stored as a header."""
 
     def is_reached_by(self, count: int) -> bool:
         return self.size is not None and count >= self.size + self.added

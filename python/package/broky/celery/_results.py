@@ -1,6 +1,6 @@
 """Writes the states of tasks, as evictable values. A lack of room never raises, because that would fail the task.
 
-A full node of 0.5.0 rejects a state, and so does a user's `retained_max` below its size. The state is then pushed as a
+A node can reject a state, for example with a user's `retained_max` below its size. The state is then pushed as a
 plain message. `Watch` finds it while the log has it.
 
 The notice of an eviction does not say whether the task had ended. So each state before the end is followed by a *mark*, a

@@ -1,7 +1,7 @@
 """The values of one partition, of any size.
 
 A payload above the nodes' `--message-max` is stored in *pieces*. Its key gets a header that names the pieces, after all
-are stored. The payload under that key is a *stand-in*: an error for readers of 0.5.0, which know no pieces.
+are stored. The payload under that key is a *stand-in*: an error for readers that ignore the header.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ PIECES = "celery-pieces"
 """The header with the name and the number of the pieces."""
 LOST = "celery-lost"
 """The header of a stand-in whose payload is not stored. It has the cause."""
-NEEDS_PIECES = "broky: the result exceeds --message-max, so its reader needs version 0.6.0 of the package broky"
+NEEDS_PIECES = "broky: the result exceeds --message-max, so it is stored in pieces"
 
 
 class Content(NamedTuple):

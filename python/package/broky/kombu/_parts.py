@@ -32,7 +32,7 @@ KEEP_SECONDS = 49 * 86_400
 REMINDER_SECONDS = 300
 REMINDER = "reminder"
 MARK = b'{"__type__":"a large message, which needs a worker with broky 0.6 or later","__value__":0}\n'
-"""A worker of version 0.5.0 makes a dead letter of a reference, with this text in its error."""
+"""The beginning of a reference. Stored jobs have it, so it must not change."""
 
 
 class MissingPartError(Exception):

@@ -216,6 +216,8 @@ impl Coordinator {
 impl State {
     /// Adds a member. Returns its stream, and the confirmation.
     fn join(&mut self, join: v1::Join) -> Result<(mpsc::UnboundedReceiver<ConsumeResponse>, ConsumeResponse), String> {
+        let v1::Join { patterns, key_partitions, options, .. } = join.clone();
+        let stated = v1::GroupDefinition { patterns, key_partitions, options, seeks: 0 };
         let name = GroupName::new(&join.group).map_err(|error| error.to_string())?;
         let options = join.options.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let options = Options::parse(options).map_err(|error| error.to_string())?;
@@ -249,7 +251,7 @@ impl State {
             let seeks = self.definition.as_ref().map_or(0, |definition| definition.seeks);
             let lineage = coordinator.lineage.map(|lineage| lineage.wrapping_add(seeks));
             let joined = v1::Joined {
-                knows_jobs: false,
+                knows_jobs: true,
                 epoch,
                 cluster_id: self.map.cluster_id.to_vec().into(),
                 lineage,
@@ -259,7 +261,7 @@ impl State {
                 stream,
                 ConsumeResponse {
                     joined: Some(joined),
-                    definition: self.definition.clone(),
+                    definition: Some(self.definition.clone().unwrap_or(stated)),
                     ..ConsumeResponse::default()
                 },
             )

@@ -80,7 +80,7 @@ pub(crate) struct State {
     pub(crate) change_time: Duration,
     /// Whether new connections get heartbeats.
     pub(crate) has_heartbeats: bool,
-    /// The definition that each group reports. `None`, as with an old node, reports none.
+    /// The definition that each group reports. With `None`, it reports the one that the member has stated.
     pub(crate) definition: Option<v1::GroupDefinition>,
     /// How often each node was asked for the map.
     pub(crate) maps_asked_at: Vec<usize>,

@@ -68,7 +68,8 @@ fn confirm(state: &mut State, open: &Open) -> Result<(Bytes, HashMap<u16, u64>),
                 if resume.cluster_id[..] != state.map.cluster_id {
                     return Err(ErrorCode::ForeignCluster);
                 }
-                let cursor = resume.cursors.iter().find(|cursor| cursor.vbucket == u32::from(vbucket));
+                let cursors = resume.packed.as_ref().unwrap().unpack().unwrap();
+                let cursor = cursors.iter().find(|cursor| cursor.vbucket == u32::from(vbucket));
                 cursor
                     .map_or(state.log.next(vbucket), |cursor| cursor.offset.saturating_sub(state.subscriptions.repeat))
             }
