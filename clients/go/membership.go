@@ -129,17 +129,12 @@ func (m *membership) begin(stop context.Context, onOutage func(error)) {
 	})
 }
 
-// member is empty until the first join, because a node before 0.6.0 rejects the parameter.
+// member is empty until the first join, which a proxy can prevent.
 func (m *membership) member() string {
 	if m.hasJoined.Load() {
 		return m.id
 	}
 	return ""
-}
-
-// forgetAfter gives up the identity when an older cluster has replaced the joined one. It reports whether the error shows that.
-func (m *membership) forgetAfter(err error) bool {
-	return Is(err, CodeMalformed) && strings.Contains(err.Error(), `unknown parameter "member"`) && m.hasJoined.Swap(false)
 }
 
 func (m *membership) leave() {

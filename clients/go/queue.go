@@ -78,7 +78,7 @@ type Enqueued struct {
 	nextDue string // a JSON array, because programs can compare this type
 }
 
-// NextDue returns the next due times of a schedule. Other jobs have none, and a node before 0.6.0 reports none.
+// NextDue returns the next due times of a schedule. Other jobs have none.
 func (e Enqueued) NextDue() []time.Time {
 	var unixMs []int64
 	if json.Unmarshal([]byte(e.nextDue), &unixMs) != nil {

@@ -16,7 +16,6 @@ import (
 const (
 	heartbeat   = time.Second
 	silence     = 3 * time.Second  // a node that misses three heartbeats counts as frozen
-	oldSilence  = 35 * time.Second // a node before 0.5.0 sends something only every 15 s
 	openTimeout = 12 * time.Second // a node confirms or rejects a subscription within 10 s
 )
 
@@ -172,18 +171,10 @@ func (s *Subscription) open(token *string, patience time.Duration) *Error {
 	q.set("from", string(s.options.From)).set("ids", true).set("heartbeat_ms", heartbeat)
 	q.set("name", cmp.Or(s.options.Name, s.client.name))
 	opened := &stream{server: s.client.server(s.turn), token: token, patience: patience}
-	failure := opened.open(s.ctx, s.client, q, s.options.After)
-	silenceMax := silence
-	// A node before 0.5.0 rejects the parameter.
-	if failure != nil && failure.Code == CodeMalformed && strings.Contains(failure.Reason, `"heartbeat_ms"`) {
-		delete(q, "heartbeat_ms")
-		silenceMax = oldSilence
-		failure = opened.open(s.ctx, s.client, q, s.options.After)
-	}
-	if failure != nil {
+	if failure := opened.open(s.ctx, s.client, q, s.options.After); failure != nil {
 		return failure
 	}
-	opened.patience = silenceMax
+	opened.patience = silence
 	if s.options.After == "" {
 		clear(s.offsets)
 		if s.mayHaveValues && s.options.From == Latest {
@@ -317,7 +308,6 @@ func (t *stream) open(ctx context.Context, client *Client, q query, id string) (
 		}
 		return whole.failure()
 	}
-	// A node before 0.6.0 takes no reports.
 	if t.progress.ticket = response.Header.Get("Broky-Stream"); t.progress.ticket != "" {
 		client.reporters[t.server].follow(ctx, &t.progress)
 	}

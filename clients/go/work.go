@@ -18,7 +18,6 @@ const delayMax = (1<<32 - 1) * time.Millisecond
 
 const (
 	pollWait      = 2 * time.Second // short, because a stopping worker waits for its poll, and a frozen node never ends one
-	oldDeadlineMs = 3000            // a guess, for a node that does not name the ack deadline
 	takeMax       = 10_000          // also the most receipts in a request
 	overdueMax    = 100             // handlers that ignore the time limit, beyond the worker's concurrency
 	errorBytesMax = 256             // a queue keeps no more of a job's error
@@ -173,7 +172,7 @@ func (w *worker) run(ctx context.Context) error {
 			w.membership.begin(ctx, w.report)
 			err = w.take(ctx)
 		}
-		if err == nil || ctx.Err() != nil || w.membership.forgetAfter(err) {
+		if err == nil || ctx.Err() != nil {
 			continue
 		}
 		if w.Create && Is(err, CauseNoSuchGroup) {
@@ -239,7 +238,7 @@ func (w *worker) take(ctx context.Context) error {
 		return err
 	}
 	if len(taken.Jobs) > 0 {
-		w.leases.setDeadline(time.Duration(cmp.Or(taken.AckDeadlineMs, oldDeadlineMs)) * time.Millisecond)
+		w.leases.setDeadline(time.Duration(taken.AckDeadlineMs) * time.Millisecond)
 		if member != "" {
 			w.sequence++
 		}

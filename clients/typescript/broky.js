@@ -6,7 +6,6 @@
 
 const HEARTBEAT_MS = 1000;
 const SILENCE_MS = 3000; // a node that misses three heartbeats counts as frozen
-const OLD_SILENCE_MS = 35_000; // a node before 0.5.0 sends something only every 15 s
 const ATTEMPT_MS = 3000; // the first wait for an answer; it grows when all servers are this slow
 const OPEN_MS = 12_000; // a node confirms or rejects a subscription within 10 s
 const PAUSE_MIN_MS = 200;
@@ -18,7 +17,6 @@ const TLS_VARIABLES = ["BROKY_TLS_CA", "BROKY_TLS_CERT", "BROKY_TLS_KEY"];
 const IDLE_MS = 4000; // as in Node's fetch
 const POLL_MS = 2000; // short, because a stopping worker waits for its poll, and a frozen node never ends one
 const EXTEND_MAX_MS = 5000; // an update of the group can shorten its ack deadline
-const OLD_DEADLINE_MS = 3000; // a guess, for a node that does not name the ack deadline
 const DELAY_MAX_MS = 2 ** 32 - 1; // of a settlement: 49 days
 const TAKE_MAX = 10_000; // also the most receipts in a request
 const BODY_BYTES_MAX = 4 << 20;
@@ -606,7 +604,7 @@ class Link {
     this.#turn = Math.floor(Math.random() * this.servers.length);
     this.#token = token ?? undefined;
     this.#timeoutMs = timeoutMs;
-    // For another origin, the header would cost a page a preflight, which a node before 0.6.0 refuses.
+    // For another origin, the header would cost a page a preflight.
     this.sendsName = Boolean(processId()) || this.servers.every((it) => new URL(it).origin === globalThis.location?.origin);
   }
 
@@ -988,7 +986,6 @@ class Worker {
         await this.#take(Math.min(concurrency - this.#running.size, TAKE_MAX));
       } catch (error) {
         if (signal?.aborted) break;
-        if (this.#membership.forgetAfter(error)) continue;
         if (isFinal(error) && !(create && error.cause === "NO_SUCH_GROUP")) throw error;
         mustCreate ||= isFinal(error);
         await this.#report(error);
@@ -1043,7 +1040,7 @@ class Worker {
       onOutage: (error) => this.#report(error),
     };
     const taken = await this.#link.request(call, resultOf).finally(() => (this.#leases.arriving = undefined));
-    const { jobs, gaps, ack_deadline_ms = OLD_DEADLINE_MS, time_limit_ms = 0 } = taken;
+    const { jobs, gaps, ack_deadline_ms, time_limit_ms = 0 } = taken;
     if (jobs.length > 0) {
       if (member) this.#sequence++;
       this.#leases.setDeadline(ack_deadline_ms);
@@ -1263,7 +1260,7 @@ class Membership {
   static #noRoom = new Error("a call needs the connection");
 
   /** @type {string | undefined} */
-  member; // set by the first join, because a node before 0.6.0 rejects the parameter
+  member; // set by the first join, which a proxy can prevent
   #link;
   #queue;
   #query;
@@ -1334,16 +1331,6 @@ class Membership {
       stop?.addEventListener("abort", () => resolve(), { signal: this.#left.signal });
       this.#keep();
     }));
-  }
-
-  /**
-   * Gives up the identity when an older cluster has replaced the joined one. Returns whether the error shows that.
-   * @param {unknown} error
-   */
-  forgetAfter(error) {
-    if (!this.member || !isFinal(error) || !error.reason.startsWith('unknown parameter "member"')) return false;
-    this.member = undefined;
-    return true;
   }
 
   async leave() {
@@ -1607,13 +1594,7 @@ class Stream {
    */
   async #read(url, headers, reporter) {
     if (this.#id) headers["Last-Event-ID"] = this.#id;
-    let silenceMs = SILENCE_MS;
-    const response = await this.#open(url, { ...this.#query, heartbeatMs: HEARTBEAT_MS }, headers).catch((error) => {
-      // A node before 0.5.0 rejects the parameter.
-      if (error.code !== "MALFORMED" || !error.message.includes('"heartbeat_ms"')) throw error;
-      silenceMs = OLD_SILENCE_MS;
-      return this.#open(url, this.#query, headers);
-    });
+    const response = await this.#open(url, headers);
     if (!response.body || !response.headers.get("content-type")?.startsWith("application/x-ndjson")) {
       const error = new BrokyError({ reason: `${url} is no broky node`, retry: true });
       if (!this.#opener) await this.#call("onError", error);
@@ -1626,7 +1607,7 @@ class Stream {
     const progress = { stream: response.headers.get("broky-stream") ?? "", messages: 0, time_ms: 0 };
     // Pages do not report: each of thousands would add a request a second.
     if (progress.stream && processId()) reporter.follow(progress, this.#attempt.signal);
-    for await (const lines of linesOf(response.body, silenceMs)) {
+    for await (const lines of linesOf(response.body, SILENCE_MS)) {
       for (const line of lines) {
         // After `close`, the id must not pass messages that no handler has got.
         if (this.state === "closed") break;
@@ -1643,10 +1624,10 @@ class Stream {
 
   /**
    * @param {string} url
-   * @param {Query} query
    * @param {Record<string, string>} headers
    */
-  async #open(url, query, headers) {
+  async #open(url, headers) {
+    const query = { ...this.#query, heartbeatMs: HEARTBEAT_MS };
     // A frozen node accepts connections, so the first waits are short.
     const patienceMs = this.#slowOpens < this.#link.servers.length ? ATTEMPT_MS : OPEN_MS;
     const leftMs = (this.#opener?.deadline ?? Infinity) - performance.now();

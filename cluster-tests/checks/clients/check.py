@@ -402,8 +402,6 @@ def links(binary: str) -> str:
         bad_links.paused_take(Driver(cluster, client.driver.language, COMMANDS[client.driver.language]), client)
 
     with Cluster(binary, *FOUR_WORKERS, "--vbuckets", "64", size=1) as cluster:
-        # Before the feature level that a time limit needs, workers have no identity.
-        wait_for("workers can join", lambda: post(cluster.clients[0], "/v1/groups/level/create?queue=true&time_limit_ms=10")[0] == 200)
         proxies = (bad_links.CutsJoins, bad_links.BuffersJoins, bad_links.BeginsToBufferJoins)
         slow = (bad_links.slow_upload, bad_links.slow_download, bad_links.slow_take)
         joins = [partial(bad_links.disturbed_join, it) for it in proxies]
