@@ -9,7 +9,7 @@ import socket
 import broky
 import broky.kombu
 import pytest
-from broky.kombu import _channel, _message, _parts
+from broky.kombu import _channel, _parts
 from conftest import SECONDS, long_only, until
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 from kombu.exceptions import ChannelError

@@ -113,8 +113,7 @@ fn body_of(admin: &str, answer: anyhow::Result<Answer>) -> anyhow::Result<String
     let Answer { status, body, .. } = answer.or_exit(UNAVAILABLE)?;
     match (status, body.trim()) {
         (200, _) => Ok(body),
-        (404, "") => Err(fail(FAILED, "this node does not report connections: it is older than 0.6.0")),
-        (404, reason) => Err(fail(FAILED, reason.to_owned())),
+        (404, reason) if !reason.is_empty() => Err(fail(FAILED, reason.to_owned())),
         (400, reason) => Err(fail(USAGE, reason.to_owned())),
         (504, reason) => Err(fail(UNAVAILABLE, reason.to_owned())),
         (_, reason) => Err(fail(UNAVAILABLE, show_status(admin, status, reason))),
@@ -123,7 +122,7 @@ fn body_of(admin: &str, answer: anyhow::Result<Answer>) -> anyhow::Result<String
 
 fn note_silent(report: &LoadReport) -> Option<String> {
     let nodes = report.silent.join(", ");
-    (!nodes.is_empty()).then(|| format!("the clients of {nodes} are missing: no answer, or older than 0.6.0"))
+    (!nodes.is_empty()).then(|| format!("the clients of {nodes} are missing: no answer"))
 }
 
 fn top_table<T>(columns: &[Column<T>], rows: &[T], width: usize) -> Option<String> {

@@ -24,11 +24,7 @@ pub(crate) fn run(args: &ExplainArgs) -> anyhow::Result<()> {
     if args.json {
         return print(&body).or_exit(IO_ERROR);
     }
-    let mut explained: Explained = serde_json::from_str(&body).context("the node's answer explains nothing")?;
-    if explained.groups.is_none() {
-        let body = get(&args.admin, "/groups").or_exit(UNAVAILABLE)?;
-        explained.set_groups(serde_json::from_str(&body).context("the node's answer is no list of groups")?);
-    }
+    let explained: Explained = serde_json::from_str(&body).context("the node's answer explains nothing")?;
     print(&show(&explained)).or_exit(IO_ERROR)?;
     warn_of_silent(&explained.silent);
     Ok(())
@@ -58,7 +54,7 @@ fn show(explained: &Explained) -> String {
         };
         let _ = writeln!(text, "replica        {}: {state}, {log}", printable(&replica.node));
     }
-    text.extend(explained.groups.iter().flatten().map(|group| show_group(&group.report)));
+    text.extend(explained.groups.iter().map(|group| show_group(&group.report)));
     if explained.subscribers.is_empty() {
         text += "subscribers    none matches this key\n";
     }

@@ -52,15 +52,6 @@ pub(crate) fn delete(args: &ListArgs, name: &str) -> anyhow::Result<()> {
 fn apply(args: &ListArgs, name: &str, (action, done): (&str, &str), change: &GroupChange) -> anyhow::Result<()> {
     let path = format!("/groups/{}/{action}", encode(name));
     let answer = post_json(&args.admin, &path, &serde_json::to_string(change)?).or_exit(UNAVAILABLE)?;
-    if answer.status == 404 && answer.body.trim().is_empty() {
-        return Err(fail(
-            FAILED,
-            format!("{name} is not {done}: the node is too old for `groups {action}`; upgrade it"),
-        ));
-    }
-    if change.queue && answer.body.contains("unknown field `queue`") {
-        return Err(fail(FAILED, format!("{name} is not {done}: the node is too old for --queue; upgrade it")));
-    }
     let body = accepted(answer, name, done)?;
     let changed: GroupChanged = serde_json::from_str(&body).context("the node's answer is no group")?;
     if args.json {

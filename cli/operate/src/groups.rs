@@ -30,9 +30,9 @@ const COLUMNS: [Column<Group>; 14] = [
     ("lost", Align::Right, |group| show_lost(&group.report)),
     ("patterns", Align::Left, |group| group.report.patterns.join(" ")),
     ("members", Align::Left, show_members),
-    ("backlog", Align::Right, |group| if_known(group, |group| show_bytes(group.backlog_bytes))),
-    ("limit", Align::Right, |group| if_known(group, |group| show_bytes(group.backlog_max_bytes))),
-    ("oldest", Align::Right, |group| if_known(group, show_oldest)),
+    ("backlog", Align::Right, |group| show_bytes(group.report.backlog_bytes)),
+    ("limit", Align::Right, |group| show_bytes(group.report.backlog_max_bytes)),
+    ("oldest", Align::Right, |group| show_oldest(&group.report)),
 ];
 
 const MEMBER_COLUMNS: [Column<MemberReport>; 6] = [
@@ -127,12 +127,6 @@ pub(crate) fn show_scheduled(group: &GroupReport) -> String {
     (group.scheduled_messages + group.delayed_messages).to_string()
 }
 
-/// Formats a figure of the backlog. An older node reports none, and has no limit.
-fn if_known(OnNode { report: group, .. }: &Group, show: fn(&GroupReport) -> String) -> String {
-    let is_known = group.backlog_max_bytes > 0 || group.options.contains_key("backlog_max");
-    if is_known { show(group) } else { "?".to_owned() }
-}
-
 /// The age of the oldest unsettled message, in its two largest units: `1h5m`, `12s`.
 fn show_oldest(group: &GroupReport) -> String {
     let seconds = Duration::try_from_secs_f64(group.oldest_seconds).unwrap_or_default().as_secs();
@@ -156,8 +150,7 @@ pub(crate) fn show_options(options: &BTreeMap<String, String>) -> String {
     pairs.join("  ")
 }
 
-fn describe(whole: &Group) -> String {
-    let OnNode { node, report: group } = whole;
+fn describe(OnNode { node, report: group }: &Group) -> String {
     let pairs = |pairs: &mut dyn Iterator<Item = (&str, String)>| {
         let pairs: Vec<_> = pairs.map(|(name, value)| printable(format!("{name}={value}"))).collect();
         pairs.join("  ")
@@ -186,7 +179,7 @@ fn describe(whole: &Group) -> String {
         pairs(&mut jobs.into_iter()),
         pairs(&mut counts.into_iter()),
         pairs(&mut group.ignored_acks.iter().map(|(name, count)| (name.as_str(), count.to_string()))),
-        if_known(whole, show_backlog),
+        show_backlog(group),
         problems.concat(),
         table(&MEMBER_COLUMNS, &group.members, usize::MAX),
     )

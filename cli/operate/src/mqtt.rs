@@ -78,9 +78,6 @@ pub(crate) fn run(args: &MqttArgs) -> anyhow::Result<()> {
 fn list(args: &MqttArgs, client: Option<&str>) -> anyhow::Result<()> {
     let body = get(&args.list.admin, &format!("/mqtt/sessions?{}", query(args, client))).or_exit(UNAVAILABLE)?;
     let mut answer: MqttSessions = serde_json::from_str(&body).context("the node's answer is no list of sessions")?;
-    if answer.selected < answer.sessions.len() && !query(args, client).is_empty() {
-        return Err(fail(FAILED, "this node cannot select sessions: it is older than 0.5.0"));
-    }
     let text = match client {
         _ if args.list.json => body,
         Some(_) => answer.sessions.iter().map(describe).collect::<Vec<_>>().join("\n"),
@@ -106,10 +103,8 @@ fn end(args: &MqttArgs, chosen: &Chosen, (verb, done): (&str, &str)) -> anyhow::
     }
     let admin = &args.list.admin;
     let answer = post(admin, &format!("/mqtt/sessions/{verb}?{query}")).or_exit(UNAVAILABLE)?;
-    match answer.status {
-        200 => {}
-        404 => return Err(fail(FAILED, format!("this node cannot {verb} sessions: it is older than 0.5.0"))),
-        status => return Err(fail(UNAVAILABLE, show_status(admin, status, answer.body.trim()))),
+    if answer.status != 200 {
+        return Err(fail(UNAVAILABLE, show_status(admin, answer.status, answer.body.trim())));
     }
     let MqttEnded { count, silent } = serde_json::from_str(&answer.body).context("the node's answer is no count")?;
     let words = format!("{done} {count} {}\n", if count == 1 { "session" } else { "sessions" });

@@ -57,7 +57,6 @@ fn request(args: &SetArgs) -> anyhow::Result<Copies> {
     match answer.status {
         200 => serde_json::from_str(words).context("the node's answer has no settings"),
         400 => Err(fail(USAGE, words)),
-        404 => Err(fail(FAILED, format!("the node at {} has an older version; upgrade all nodes first", args.admin))),
         status if is_unavailable(status) => Err(fail(UNAVAILABLE, words)),
         _ => Err(fail(FAILED, format!("nothing is changed: {words}"))),
     }

@@ -104,7 +104,7 @@ async fn keep_showing(admin: &str) -> anyhow::Result<Ending> {
     }
 }
 
-/// Sends both requests at once, because a silent node delays each. A node before 0.6.0 reports no load.
+/// Sends both requests at once, because a silent node delays each. The overview is worth showing without the load.
 fn fetch(admin: &str) -> anyhow::Result<(Overview, Option<LoadReport>)> {
     std::thread::scope(|scope| {
         let load = scope.spawn(|| get_within(admin, &format!("/connections?limit={TOP_ROWS}&wait=false"), TIMEOUT));
@@ -116,12 +116,7 @@ fn fetch(admin: &str) -> anyhow::Result<(Overview, Option<LoadReport>)> {
 
 fn fetch_overview(admin: &str) -> anyhow::Result<Overview> {
     let body = get_within(admin, "/overview", TIMEOUT).or_exit(UNAVAILABLE)?;
-    let mut overview: Overview = serde_json::from_str(&body).context("the node's answer is no overview")?;
-    if overview.groups.is_none() {
-        let body = get_within(admin, "/groups", TIMEOUT).or_exit(UNAVAILABLE)?;
-        overview.set_groups(serde_json::from_str(&body).context("the node's answer is no list of groups")?);
-    }
-    Ok(overview)
+    serde_json::from_str(&body).context("the node's answer is no overview")
 }
 
 fn report_of<'a>(overview: &'a Overview, node: &NodeStatus) -> Option<&'a NodeOverview> {
@@ -136,10 +131,9 @@ fn show(overview: &Overview, load: Option<&LoadReport>, before: Option<&Overview
     let mut text = String::new();
     let leader = printable(raft.leader.as_deref().unwrap_or("none"));
     let _ = writeln!(text, "broky, as {} sees it; raft leader: {leader}", printable(&overview.node));
-    if let Some(outlook) = overview.outlook.as_ref().filter(|outlook| {
-        let has_signs = !outlook.shortages.is_empty() || outlook.evicted_after_seconds.is_some();
-        outlook.state != "well" || has_signs || !outlook.silent.is_empty()
-    }) {
+    let outlook = &overview.outlook;
+    let has_signs = !outlook.shortages.is_empty() || outlook.evicted_after_seconds.is_some();
+    if outlook.state != "well" || has_signs || !outlook.silent.is_empty() {
         text += &super::status::show_outlook(outlook);
     }
     if !is_current {
@@ -170,7 +164,7 @@ fn show(overview: &Overview, load: Option<&LoadReport>, before: Option<&Overview
 }
 
 fn groups_of(overview: &Overview) -> impl Iterator<Item = &GroupReport> {
-    overview.groups.iter().flatten().map(|group| &group.report)
+    overview.groups.iter().map(|group| &group.report)
 }
 
 /// Formats the first groups and their problems, with an empty line after them. Empty when there are no groups.
@@ -223,8 +217,8 @@ fn show_nodes(overview: &Overview, before: Option<&Overview>, width: usize) -> S
         ("delivered/s", Align::Right, |row| rate(row.report, row.before, |report| report.delivered_messages)),
         ("memory", Align::Right, |row| or_unknown(row.report.map(|it| it.memory_used_bytes), show_bytes)),
         ("clients", Align::Right, |row| or_unknown(row.report.map(|it| it.connections), |count| count.to_string())),
-        ("p99", Align::Right, |row| show_delay(row.report.and_then(|it| it.latency?.push_p99_seconds))),
-        ("turn", Align::Right, |row| show_delay(row.report.and_then(|it| Some(it.latency?.longest_turn_seconds)))),
+        ("p99", Align::Right, |row| show_delay(row.report.and_then(|it| it.latency.push_p99_seconds))),
+        ("turn", Align::Right, |row| show_delay(row.report.map(|it| it.latency.longest_turn_seconds))),
     ];
     let rows = overview.cluster.nodes.iter().map(|node| {
         let before = before.and_then(|before| Some((overview.time - before.time, report_of(before, node)?)));

@@ -181,11 +181,10 @@ impl<'a> Cluster<'a> {
         self.nodes.reach().retry(ask).await
     }
 
-    /// A page of the jobs that a group has got from an id on, done or not. `None` when there is no such group, or when its
-    /// coordinator is too old for enqueued jobs.
+    /// A page of the jobs that a group has got from an id on, done or not. `None` when there is no such group.
     pub(super) async fn trail(&self, jobs: &Jobs, from: JobId) -> anyhow::Result<Option<JobPage>> {
         let ask = async || match jobs.trail(from).await {
-            Err(GroupChangeError::Mismatch(_) | GroupChangeError::Unsupported(_)) => Ok(None),
+            Err(GroupChangeError::Mismatch(_)) => Ok(None),
             page => page.map(Some).map_err(Refusal::from),
         };
         self.nodes.reach().retry(ask).await

@@ -1,5 +1,5 @@
 //! The entries of a backup: values, groups and jobs, and a summary at the end. A group precedes its jobs, and the last entry
-//! of a value or of a job's name counts. Enqueued jobs have a kind of their own, so that broky 0.4 rejects only a file with such jobs.
+//! of a value or of a job's name counts. Enqueued jobs have a kind of their own.
 //!
 //! An entry is one record of a checked file. Its head is JSON, and its body is a message of the client protocol. Times are
 //! Unix milliseconds, so delays and times to live keep running while the file rests.

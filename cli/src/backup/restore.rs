@@ -8,8 +8,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use broky_client::{
-    EnqueueError, EnqueueOutcome, ErrorCode, GroupChangeError, GroupStart, JobPage, Producer, ProducerOptions,
-    PushError, Ticket,
+    EnqueueError, EnqueueOutcome, GroupChangeError, GroupStart, JobPage, Producer, ProducerOptions, PushError, Ticket,
 };
 use broky_node::checked_file::Reader;
 use broky_proto::v1::{GroupDefinition, Message, NewJob, Restored};
@@ -85,10 +84,16 @@ struct Target {
 struct Restore<'a> {
     cluster: Cluster<'a>,
     producer: Producer,
-    /// The pushes without a known outcome, each with its message.
-    tickets: VecDeque<(Ticket, Message)>,
+    /// The pushes without a known outcome.
+    tickets: VecDeque<(Ticket, Sent)>,
     enqueued: Pipeline,
     counts: &'a mut Counts,
+}
+
+/// A pushed value or job.
+struct Sent {
+    key: Bytes,
+    is_value: bool,
 }
 
 pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
@@ -347,33 +352,24 @@ impl Restore<'_> {
         self.settle(open).await
     }
 
-    async fn send(&mut self, mut message: Message) -> anyhow::Result<()> {
-        let ticket = self.producer.push(broky_client::Message::from(message.clone())).await?;
-        // Only a value may be sent again.
-        if !message.retain {
-            message.payload = Bytes::new();
-        }
-        self.tickets.push_back((ticket, message));
+    async fn send(&mut self, message: Message) -> anyhow::Result<()> {
+        let sent = Sent { key: message.key.clone(), is_value: message.retain };
+        let ticket = self.producer.push(broky_client::Message::from(message)).await?;
+        self.tickets.push_back((ticket, sent));
         Ok(())
     }
 
     /// Waits until at most `open` pushes have no outcome.
     async fn settle(&mut self, open: usize) -> anyhow::Result<()> {
         while self.tickets.len() > open
-            && let Some((ticket, message)) = self.tickets.pop_front()
+            && let Some((ticket, Sent { key, is_value })) = self.tickets.pop_front()
         {
             match ticket.await {
-                Ok(_) if message.retain => self.counts.values += 1,
+                Ok(_) if is_value => self.counts.values += 1,
                 Ok(_) => self.counts.jobs += 1,
                 Err(error) if error.is_condition_failed() => self.counts.present += 1,
-                // Broky 0.4 takes the mark of a value for that of a job, and demands the permission for all groups.
-                Err(PushError::Rejected { code: ErrorCode::Denied, .. })
-                    if message.retain && !message.restored.is_empty() =>
-                {
-                    self.send(Message { restored: Bytes::new(), ..message }).await?;
-                }
-                Err(error @ PushError::Rejected { retry: false, .. }) => self.counts.leave_out(&message.key, error),
-                Err(error) => return Err(error).with_context(|| format!("the key {}", printable(&message.key))),
+                Err(error @ PushError::Rejected { retry: false, .. }) => self.counts.leave_out(&key, error),
+                Err(error) => return Err(error).with_context(|| format!("the key {}", printable(&key))),
             }
         }
         Ok(())

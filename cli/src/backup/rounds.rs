@@ -40,7 +40,7 @@ struct Rounds<'a> {
 struct Listed {
     reads: SubscribeOptions,
     positions: Vec<Cursor>,
-    /// Whether the coordinator reports its positions. Broky 0.4 does not, so its groups are listed only once.
+    /// Whether the coordinator reports its positions. It has none while it has read no vbucket, and the group is then listed once.
     has_positions: bool,
     /// The same as `positions`, for enqueued jobs.
     enqueued_end: u64,

@@ -154,7 +154,7 @@ async fn save_unpushed(args: &PushArgs, pusher: &mut Pusher<'_>, input: &mut Inp
     say!("broky: stdin was read up to message {}{unpushed}{partial}", pusher.number() + left);
 }
 
-/// The size limit for a message in this cluster. Older nodes do not report the limit. Then this function returns the
+/// The size limit for a message in this cluster. If the request fails, this function returns the
 /// protocol's limit, and the nodes reject messages that are too large for them.
 async fn message_bytes_max(client: &Client) -> usize {
     let told = client.topology().await.ok().and_then(|topology| topology.message_bytes_max());

@@ -93,8 +93,8 @@ async fn join(args: &SubArgs, group: &str, client: &Client) -> Result<GroupMembe
         joined => return joined,
     };
     prepare(args, client.join_group(group)).await.map_err(|error| match (&refusal, &error) {
-        // An older node needs a pattern. And a group that does not exist is not the cause of the first refusal.
-        (_, GroupError::BadPattern(_)) | (GroupError::Refused { .. }, GroupError::Mismatch(_)) => refusal,
+        // A group that does not exist is not the cause of the first refusal.
+        (GroupError::Refused { .. }, GroupError::Mismatch(_)) => refusal,
         _ => error,
     })
 }

@@ -17,7 +17,8 @@ fn admin_of_a_node_that_never_gets_empty() -> String {
         "misplaced": 5, "replicas": 3, "min_isr": 2, "nodes": [{node}], "raft": {raft}, "waiting_for": null}}"#
     );
     let status = format!(
-        r#"{{"name": "a", "cluster_id": "", "address": "", "uptime_seconds": 1, "workers": 1, "vbuckets_led": 0,
+        r#"{{"name": "a", "cluster_id": "", "address": "", "shards": 1, "storage": {{}}, "outlook": {{}},
+            "access_hash": "none", "time_zones": "", "uptime_seconds": 1, "workers": 1, "vbuckets_led": 0,
         "connections": 0, "subscriptions": 0, "pushed_messages": 0, "delivered_messages": 0, "dropped_messages": 0,
         "memory_used_bytes": 0, "memory_max_bytes": 0, "cluster": {cluster}}}"#
     );

@@ -89,7 +89,7 @@ async fn check_room(admin: &Arc<Admin>, copies: Copies) -> Result<(), SetError> 
         return Ok(());
     }
     let nodes: Vec<Storage> =
-        admin.overview().await.nodes.into_iter().filter_map(|node| node.report?.storage).collect();
+        admin.overview().await.nodes.into_iter().filter_map(|node| Some(node.report?.storage)).collect();
     let sum = |of: fn(&Storage) -> u64| nodes.iter().map(of).sum::<u64>();
     for (what, used, max) in [
         ("retained values", sum(|it| it.retained_bytes), sum(|it| it.retained_max_bytes)),

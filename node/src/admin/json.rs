@@ -25,8 +25,7 @@ pub struct Status {
     pub uptime_seconds: f64,
     /// Number of worker threads.
     pub workers: u64,
-    /// The number of shards of each node. 0 in the answer of a node of version 0.2.0 or older.
-    #[serde(default)]
+    /// The number of shards of each node.
     pub shards: u64,
     /// Number of vbuckets that the node leads.
     pub vbuckets_led: u64,
@@ -44,18 +43,18 @@ pub struct Status {
     pub memory_used_bytes: u64,
     /// The memory budget (`--memory`).
     pub memory_max_bytes: u64,
-    /// The age of the node's messages, and the limited parts of its memory. `None` for a node of version 0.2.0.
-    pub storage: Option<Storage>,
-    /// The disk of the data directory. `None` without one, and for a node of version 0.3.0 or older.
+    /// The age of the node's messages, and the limited parts of its memory.
+    pub storage: Storage,
+    /// The disk of the data directory. `None` without one.
     pub disk: Option<DiskStatus>,
-    /// Identifies the content of the node's access file; `none` without a file. Older nodes do not report it.
-    pub access_hash: Option<String>,
+    /// Identifies the content of the node's access file; `none` without a file.
+    pub access_hash: String,
     /// When the node's certificate expires, in seconds since the Unix epoch. `None` without TLS.
     pub certificate_expires: Option<u64>,
-    /// The version and the origin of the node's rules for time zones. `None` for a node of version 0.5.0 or older.
-    pub time_zones: Option<String>,
-    /// The state of the cluster in words. `None` for a node of version 0.4.0 or older.
-    pub outlook: Option<Outlook>,
+    /// The version and the origin of the node's rules for time zones.
+    pub time_zones: String,
+    /// The state of the cluster in words.
+    pub outlook: Outlook,
     /// The node's view of its cluster.
     pub cluster: ClusterStatus,
 }
@@ -191,7 +190,7 @@ pub struct MqttSessions {
     pub selected: usize,
     /// At most 1,000 of them, with the largest queue first.
     pub sessions: Vec<OnNode<SessionReport>>,
-    /// The nodes that did not answer, or whose version has no MQTT.
+    /// The nodes that did not answer.
     pub silent: Vec<String>,
 }
 
@@ -200,7 +199,7 @@ pub struct MqttSessions {
 pub struct MqttEnded {
     /// The number of sessions.
     pub count: usize,
-    /// The nodes that did not answer, or whose version lacks this request. Their sessions may be unchanged.
+    /// The nodes that did not answer. Their sessions may be unchanged.
     pub silent: Vec<String>,
 }
 
@@ -213,28 +212,23 @@ pub struct Overview {
     pub time: f64,
     /// The node's view of its cluster.
     pub cluster: ClusterStatus,
-    /// The state of the cluster in words. `None` for a node of version 0.4.0 or older.
-    pub outlook: Option<Outlook>,
+    /// The state of the cluster in words.
+    pub outlook: Outlook,
     /// For each vbucket: the index of its leader in `nodes`.
-    #[serde(default)]
     pub leaders: Vec<Option<usize>>,
     /// For each vbucket: the number of in-sync copies that it lacks.
-    #[serde(default)]
     pub missing_copies: Vec<usize>,
-    /// The groups with problems, then those with the largest lag. `None` in the answer of a node of version 0.2.0.
-    pub groups: Option<Vec<OnNode<GroupReport>>>,
+    /// The groups with problems, then those with the largest lag.
+    pub groups: Vec<OnNode<GroupReport>>,
     /// The number of groups that `groups` omits.
-    #[serde(default)]
     pub groups_omitted: usize,
     /// The nodes that may coordinate groups, and did not report them.
-    #[serde(default)]
     pub groups_silent: Vec<String>,
     /// All nodes of the cluster.
     pub nodes: Vec<NodeAnswer>,
     /// The subscribers with the most unread messages.
     pub slowest: Vec<OnNode<ReaderReport>>,
     /// The MQTT sessions with the largest queues.
-    #[serde(default)]
     pub mqtt: MqttSessions,
     /// The latest events, oldest first. Commands do not read them, because a newer node may report unknown kinds.
     #[serde(skip_deserializing)]
@@ -250,7 +244,7 @@ pub struct NodeAnswer {
     pub answers: bool,
     /// The node's answer.
     pub report: Option<NodeOverview>,
-    /// The number of messages that the node's copies lack. Only with `?lag=true`, and not for a node of version 0.2.0.
+    /// The number of messages that the node's copies lack. Only with `?lag=true`.
     pub uncopied_messages: Option<u64>,
 }
 
@@ -274,14 +268,14 @@ pub struct NodeOverview {
     pub memory_used_bytes: u64,
     /// The memory budget (`--memory`).
     pub memory_max_bytes: u64,
-    /// The age of the node's messages, and the limited parts of its memory. `None` for a node of version 0.2.0.
-    pub storage: Option<Storage>,
-    /// The disk of the data directory. `None` without one, and for a node of version 0.3.0 or older.
+    /// The age of the node's messages, and the limited parts of its memory.
+    pub storage: Storage,
+    /// The disk of the data directory. `None` without one.
     pub disk: Option<DiskStatus>,
-    /// `None` for a node of version 0.5.0 or older.
-    pub latency: Option<Latency>,
-    /// Identifies the content of the node's access file; `none` without a file. `None` for a node of version 0.2.0.
-    pub access_hash: Option<String>,
+    /// The delays at the node.
+    pub latency: Latency,
+    /// Identifies the content of the node's access file; `none` without a file.
+    pub access_hash: String,
     /// The largest number of unread messages that a subscriber has.
     pub lag_messages_max: u64,
     /// The age of the oldest message that a subscriber has not read.
@@ -296,8 +290,8 @@ pub struct NodeOverview {
     pub history: Vec<(f64, u64, u64)>,
     /// The occasions on which a subscriber of the node missed messages, oldest first.
     pub events: Vec<Event>,
-    /// The node's other events, oldest first. They have their own field, because a node of version 0.2.0 rejects the
-    /// whole report when `events` has a kind that it does not know.
+    /// The node's other events, oldest first. A node skips the kinds in this field that it does not know. In `events`,
+    /// such a kind would cost the whole report.
     #[serde(deserialize_with = "super::report::events::known_events")]
     pub more_events: Vec<Event>,
 }
@@ -317,8 +311,8 @@ pub struct Explained {
     pub is_frozen: bool,
     /// The replicas of the vbucket.
     pub replicas: Vec<Replica>,
-    /// The groups that get the messages. `None` in the answer of a node of version 0.2.0.
-    pub groups: Option<Vec<OnNode<GroupReport>>>,
+    /// The groups that get the messages.
+    pub groups: Vec<OnNode<GroupReport>>,
     /// The subscribers that get the messages.
     pub subscribers: Vec<OnNode<ReaderReport>>,
     /// The nodes that did not answer.
@@ -373,8 +367,7 @@ pub struct GroupChange {
     pub options: std::collections::BTreeMap<String, String>,
     /// The target of a seek.
     pub to: Option<SeekTarget>,
-    /// Whether a new group has the defaults of a queue. Older nodes reject this field.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    /// Whether a new group has the defaults of a queue.
     pub queue: bool,
 }
 

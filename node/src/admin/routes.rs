@@ -196,8 +196,8 @@ async fn status(admin: Arc<Admin>, _: Call) -> Answer {
         address: admin.address.clone(),
         uptime_seconds: admin.started.elapsed().as_secs_f64(),
         certificate_expires: admin.certificate_expires(),
-        time_zones: Some(admin.facts.zones.source()),
-        access_hash: Some(admin.config.access.file_hash()),
+        time_zones: admin.facts.zones.source(),
+        access_hash: admin.config.access.file_hash(),
         workers: admin.config.threads().get().into(),
         shards: admin.control.map().borrow().shards().map_or(0, |shards| shards.get().into()),
         vbuckets_led: sum(|w| w.led as u64),
@@ -208,9 +208,9 @@ async fn status(admin: Arc<Admin>, _: Call) -> Answer {
         dropped_messages: sum(|w| w.delivery.dropped_messages),
         memory_used_bytes: sum(|w| w.memory_used_bytes as u64),
         memory_max_bytes: admin.config.memory_bytes as u64,
-        storage: Some(admin.storage(&workers)),
+        storage: admin.storage(&workers),
         disk: admin.control.disk(),
-        outlook: Some(outlook),
+        outlook,
         cluster,
     };
     Answer::json(&status)

@@ -24,7 +24,6 @@ fn request(admin: &str, path: &str, subject: &str) -> anyhow::Result<()> {
     let words = answer.body.trim();
     match answer.status {
         200 => say!("{words}"),
-        404 => return Err(fail(FAILED, format!("the node at {admin} is older than 0.6.0"))),
         409 => return Err(fail(FAILED, format!("{subject}: {words}; see `broky status`"))),
         status if is_unavailable(status) => return Err(fail(UNAVAILABLE, words)),
         status => return Err(fail(FAILED, show_status(admin, status, words))),

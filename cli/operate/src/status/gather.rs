@@ -56,9 +56,9 @@ impl Facts {
             delivered_messages: Some(report.delivered_messages),
             memory_used_bytes: Some(report.memory_used_bytes),
             memory_max_bytes: Some(report.memory_max_bytes),
-            storage: report.storage,
+            storage: Some(report.storage),
             disk: report.disk,
-            access_hash: report.access_hash.clone(),
+            access_hash: Some(report.access_hash.clone()),
             ..Self::default()
         })
     }
@@ -89,6 +89,6 @@ mod tests {
         assert_eq!(marked(&[Some("1"), Some("2"), Some("1")]), [false, true, false]);
         assert_eq!(marked(&[Some("1"), Some("1"), Some("none"), None]), [false, false, true, false]);
         assert_eq!(marked(&[Some("1"), Some("2")]), [true, true]);
-        assert_eq!(marked(&[Some("1"), None, None]), [false; 3], "old nodes and silent nodes report no hash");
+        assert_eq!(marked(&[Some("1"), None, None]), [false; 3], "silent nodes report no hash");
     }
 }

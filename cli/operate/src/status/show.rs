@@ -19,9 +19,7 @@ use crate::subscribers::show_age;
 const NO_ACCESS: &str = "none";
 
 pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Result<()> {
-    if let Some(outlook) = &status.outlook {
-        writeln!(out, "{}", show_outlook(outlook))?;
-    }
+    writeln!(out, "{}", show_outlook(&status.outlook))?;
     let shards = if status.shards > 0 { format!(", {} shard(s)", status.shards) } else { String::new() };
     writeln!(
         out,
@@ -35,9 +33,7 @@ pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Re
     if let Some(expires) = status.certificate_expires.and_then(utc_of) {
         writeln!(out, "certificate    {}", show_expiry(expires, Offset::UTC.to_datetime(Timestamp::now())))?;
     }
-    if let Some(rules) = &status.time_zones {
-        writeln!(out, "time zones     {}", printable(rules))?;
-    }
+    writeln!(out, "time zones     {}", printable(&status.time_zones))?;
     writeln!(out, "vbuckets led   {}", status.vbuckets_led)?;
     writeln!(
         out,
@@ -45,9 +41,7 @@ pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Re
         show_bytes(status.memory_used_bytes),
         show_bytes(status.memory_max_bytes)
     )?;
-    if let Some(storage) = status.storage {
-        show_storage(out, storage)?;
-    }
+    show_storage(out, status.storage)?;
     if let Some(disk) = status.disk {
         let [free, size, reserved] = [disk.free_bytes, disk.size_bytes, disk.reserved_bytes].map(show_bytes);
         writeln!(out, "disk           {free} of {size} free; the control log has {reserved}")?;
@@ -150,12 +144,11 @@ fn show_cluster(out: &mut impl Write, cluster: &ClusterStatus) -> Result<()> {
 }
 
 fn show_risks(out: &mut impl Write, cluster: &ClusterStatus) -> Result<()> {
-    let Some(risks) = &cluster.risks else { return Ok(()) };
-    if risks.is_empty() {
+    if cluster.risks.is_empty() {
         let or_zone = if cluster.nodes.iter().all(|node| node.zone.is_empty()) { "" } else { " or zone" };
         writeln!(out, "risk           none: pushes continue after the loss of any one node{or_zone}")?;
     }
-    for risk in risks {
+    for risk in &cluster.risks {
         let lost = if risk.name.is_empty() {
             "the nodes without a zone".to_owned()
         } else {

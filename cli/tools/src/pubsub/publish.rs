@@ -133,8 +133,7 @@ async fn copy_stdin(args: &PubmsgArgs, client: &Client, key: &str, lock: &mut Op
 
 async fn options(args: &PubmsgArgs, client: &Client) -> ProducerOptions {
     let defaults = ProducerOptions { delivery_timeout: args.timeout, ..ProducerOptions::default() };
-    // Use the cluster's maximum message size. Fall back to the default if the request fails, or if an older node does
-    // not report the size.
+    // Use the cluster's maximum message size. Fall back to the default if the request fails.
     let told = client.topology().await.ok().and_then(|topology| topology.message_bytes_max());
     ProducerOptions { message_bytes_max: told.unwrap_or(defaults.message_bytes_max), ..defaults }
 }

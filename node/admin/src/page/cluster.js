@@ -122,9 +122,8 @@ function showSubscribers({ slowest, groups }) {
   ], slowest, behind ? "Only groups are behind: see above" : "No subscriber is behind");
 }
 
-/** Behind a load balancer, the overview can come from an older node, which reports no `mqtt`. */
 function showSessions({ mqtt }) {
-  $("mqtt").hidden = !mqtt?.sessions.length;
+  $("mqtt").hidden = !mqtt.sessions.length;
   if ($("mqtt").hidden) return;
   // Idle devices would push the rest of the overview off the screen.
   fillTable($("sessions"), SESSION_COLUMNS, mqtt.sessions.filter((it, at) => at < 3 || it.bytes || it.unreported_losses));

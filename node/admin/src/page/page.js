@@ -52,13 +52,12 @@ function judge({ cluster, outlook, nodes, groups, groups_omitted: omitted }) {
   if (troubled.length > NAMED_MAX) faults.push(`${troubled.length} groups need attention`);
   else if (troubled.length > 1) faults.push(`groups ${names(troubled)} need attention`);
   else if (troubled.length) faults.push(`group ${names(troubled)} needs attention`);
-  // Behind a load balancer, the overview can come from an older node, which reports no `outlook`.
-  const isTroubled = outlook ? outlook.state !== "well" : !cluster.is_current || cluster.under_replicated > 0;
-  if (isTroubled) faults.push(outlook?.summary ?? "copies or nodes are missing");
-  else faults.push(...(outlook?.shortages ?? []).map(({ summary }) => summary));
-  const hasSigns = outlook?.shortages?.length || outlook?.silent?.length || Number.isFinite(outlook?.evicted_after_seconds);
-  $("outlook").hidden = !(outlook && (isTroubled || hasSigns));
-  const [data, since] = (outlook?.data ?? "").split(/ (?=since the founding)/);
+  const isTroubled = outlook.state !== "well";
+  if (isTroubled) faults.push(outlook.summary);
+  else faults.push(...outlook.shortages.map(({ summary }) => summary));
+  const hasSigns = outlook.shortages.length || outlook.silent.length || Number.isFinite(outlook.evicted_after_seconds);
+  $("outlook").hidden = !(isTroubled || hasSigns);
+  const [data, since] = outlook.data.split(/ (?=since the founding)/);
   const words = { ...outlook, data, since };
   for (const field of ["data", "since", "next_failure", "action"]) fill($(`outlook-${field}`), words[field] ?? "");
   const full = nodes.filter(({ report }) => isFull(report?.disk));

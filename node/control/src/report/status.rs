@@ -48,22 +48,22 @@ pub struct ClusterStatus {
     pub nodes: Vec<NodeStatus>,
     /// The raft group that manages the cluster's metadata.
     pub raft: RaftStatus,
-    /// The nodes and zones whose loss alone would stop pushes. Older releases omit this field.
+    /// The nodes and zones whose loss alone would stop pushes.
     #[serde(default)]
-    pub risks: Option<Vec<Risk>>,
+    pub risks: Vec<Risk>,
     /// The names of the nodes whose addresses do not answer, while the other voters are no majority.
     #[serde(default)]
     pub awaited_voters: Vec<String>,
     /// A sentence for each address of a peer that this node cannot use because of TLS.
     #[serde(default)]
     pub tls_faults: Vec<String>,
-    /// The name of this node's generation. Empty without a cluster, and for a node of version 0.5.0 or older.
+    /// The name of this node's generation. Empty without a cluster.
     #[serde(default)]
     pub generation: String,
     /// The sides of a split, this node's included. Empty without a split.
     #[serde(default)]
     pub split: Vec<Side>,
-    /// The feature level that all nodes have. 0 while a node is older than 0.6.0.
+    /// The feature level that all nodes have.
     #[serde(default)]
     pub level: u32,
     /// The reason why this node is not ready. `None` when it is ready.
@@ -175,7 +175,7 @@ impl Control {
             replicas: map.copies().replicas,
             min_isr: map.copies().min_isr,
             nodes: self.nodes(&map, is_current),
-            risks: Some(risks(&map, &raft.voters)),
+            risks: risks(&map, &raft.voters),
             raft,
             awaited_voters: if is_current { Vec::new() } else { self.0.forming.succession().awaited() },
             tls_faults: self.0.peers.dialler().tls_faults(),

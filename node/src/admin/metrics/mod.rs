@@ -347,7 +347,7 @@ fn record_cluster(cluster: &ClusterStatus) {
     let zones: BTreeSet<_> = cluster.nodes.iter().map(|node| &node.zone).collect();
     gauge("broky_cluster_zones", zones.len() as u64).help("Zones of the nodes. To survive the loss of one, use three.");
     for kind in ["node", "zone"] {
-        let count = cluster.risks.iter().flatten().filter(|risk| risk.kind == kind).count();
+        let count = cluster.risks.iter().filter(|risk| risk.kind == kind).count();
         labelled(Kind::Gauge, "broky_cluster_risks", ("kind", kind), count as u64)
             .help("Nodes or zones whose loss alone would stop pushes. Above 0: broky status names them.");
     }

@@ -18,7 +18,7 @@ impl Admin {
         Some(logs.iter().flatten().map(|log| HeldLog(log.vbucket.0, log.lineage.0, log.start.0, log.end.0)).collect())
     }
 
-    /// The lag of each node that reports its logs, by the node's name. Nodes of version 0.2.0 report none.
+    /// The lag of each node that reports its logs, by the node's name.
     pub(crate) async fn copy_lags(self: &Arc<Self>) -> BTreeMap<String, u64> {
         let (names, logs): (Vec<_>, Vec<_>) = self.ask_all::<Vec<HeldLog>>(&Question::Logs).await.into_iter().unzip();
         names.into_iter().zip(lags(&logs)).filter_map(|(name, lag)| Some((name, lag?))).collect()

@@ -103,8 +103,8 @@ impl Event {
         !matches!(self.kind, Kind::SubscriberMissed { .. } | Kind::FollowerLeft { .. } | Kind::Recovered { .. })
     }
 
-    /// Whether a node of version 0.2.0 can read this event in the report of another node.
-    pub(crate) fn is_known_to_all_releases(&self) -> bool {
+    /// Whether a node reports this event in `NodeOverview::events`, and not in `more_events`.
+    pub(crate) fn is_miss(&self) -> bool {
         matches!(self.kind, Kind::SubscriberMissed { .. })
     }
 

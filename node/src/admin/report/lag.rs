@@ -2,8 +2,6 @@
 //!
 //! A group reads the log through a subscription of its own. That subscription keeps up even when no member does, so its
 //! lag says nothing about the group. All views drop it, and show the [`GroupReport`] instead.
-//!
-//! The commands use these functions too, to complete the answers of a node of version 0.2.0.
 
 use broky_proto::limits::NAME_BYTES_MAX;
 
@@ -27,7 +25,7 @@ impl ReaderReport {
 
 impl Overview {
     /// Adds the groups with problems and those with the largest lag. Removes the subscriptions of groups.
-    pub fn set_groups(&mut self, Groups { mut groups, mut silent }: Groups) {
+    pub(super) fn set_groups(&mut self, Groups { mut groups, mut silent }: Groups) {
         self.slowest.retain(|reader| reader.report.group().is_none());
         let rank = |group: &GroupReport| (group.problems.is_empty(), std::cmp::Reverse(group.lag_messages));
         groups.sort_by(|OnNode { report: one, .. }, OnNode { report: other, .. }| {
@@ -37,17 +35,18 @@ impl Overview {
         groups.truncate(GROUPS_MAX);
         // A dead node coordinates no group.
         silent.retain(|name| self.cluster.nodes.iter().any(|it| it.name == *name && (it.is_alive() || it.leads > 0)));
-        (self.groups, self.groups_silent) = (Some(groups), silent);
+        self.groups = groups;
+        self.groups_silent = silent;
     }
 }
 
 impl Explained {
     /// Replaces the subscriptions of groups with the reports of these groups. The subscriptions tell which groups match
     /// the key, because a report omits the key_partitions and some patterns.
-    pub fn set_groups(&mut self, Groups { mut groups, silent }: Groups) {
+    pub(super) fn set_groups(&mut self, Groups { mut groups, silent }: Groups) {
         groups.retain(|group| self.subscribers.iter().any(|reader| reader.report.is_of(&group.report)));
         self.subscribers.retain(|reader| reader.report.group().is_none());
-        self.groups = Some(groups);
+        self.groups = groups;
         self.silent.extend(silent);
         self.silent.sort_unstable();
         self.silent.dedup();

@@ -176,8 +176,7 @@ impl Admin {
         slowest.retain(|reader| reader.group().is_none());
         slowest.sort_by_key(|reader| std::cmp::Reverse(reader.lag_messages));
         slowest.truncate(SLOWEST_MAX);
-        let (events, more_events) =
-            Journal::events(&self.journal.own).into_iter().partition(Event::is_known_to_all_releases);
+        let (events, more_events) = Journal::events(&self.journal.own).into_iter().partition(Event::is_miss);
         Some(NodeOverview {
             uptime_seconds: self.started.elapsed().as_secs_f64(),
             pushed_messages: sum(|w| w.shard.messages_of_clients()),
@@ -187,10 +186,10 @@ impl Admin {
             subscriptions: sum(|w| w.subscriptions as u64),
             memory_used_bytes: sum(|w| w.memory_used_bytes as u64),
             memory_max_bytes: self.config.memory_bytes as u64,
-            storage: Some(self.storage(&workers)),
+            storage: self.storage(&workers),
             disk: self.control.disk(),
-            latency: Some(self.latency(&workers)),
-            access_hash: Some(self.config.access.file_hash()),
+            latency: self.latency(&workers),
+            access_hash: self.config.access.file_hash(),
             lag_messages_max: lag.messages_max,
             lag_seconds_max: lag.seconds_max,
             slowest,
@@ -330,10 +329,10 @@ impl Admin {
             node: self.name.clone(),
             time: unix_seconds(),
             cluster,
-            outlook: Some(outlook),
+            outlook,
             leaders: leaders(&map),
             missing_copies: map.missing_copies().collect(),
-            groups: None,
+            groups: Vec::new(),
             groups_omitted: 0,
             groups_silent: Vec::new(),
             nodes,
@@ -368,7 +367,7 @@ impl Admin {
         let (epoch, is_frozen) = (state.epoch.0, state.is_frozen());
         let (token, vbucket) = (token.0, vbucket.0);
         let mut explained =
-            Explained { token, vbucket, epoch, leader, is_frozen, replicas, groups: None, subscribers, silent };
+            Explained { token, vbucket, epoch, leader, is_frozen, replicas, groups: Vec::new(), subscribers, silent };
         explained.set_groups(groups);
         Some(explained)
     }

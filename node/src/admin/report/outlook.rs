@@ -248,7 +248,7 @@ fn kept(map: &ClusterMap, finished: Recovered) -> String {
 fn next_failure(map: &ClusterMap, cluster: &ClusterStatus) -> String {
     let last = map.vbuckets().flat_map(|(_, vbucket)| last_copies(vbucket, |node| map.alive(*node).is_some()));
     let only: Names = last.map(|node| map.name_of(node).to_owned()).collect();
-    let risks = cluster.risks.iter().flatten().filter(|risk| risk.kind == "node");
+    let risks = cluster.risks.iter().filter(|risk| risk.kind == "node");
     let needed: Names = risks.map(|risk| risk.name.clone()).collect();
     if !only.is_empty() {
         format!("a crash of {} can lose data: no other living node has a complete copy", list(&only, "or"))
