@@ -162,7 +162,7 @@ mod tests {
         let mut packed = resume.clone();
         packed.pack();
         let compact = encode_token(&packed);
-        assert_eq!(compact[..4], *b"BRT\x02", "an older client must refuse the token");
+        assert_eq!(compact[..4], *b"BRT\x02");
         assert!(compact.len() * 10 < encode_token(&resume).len());
         assert_eq!(decode_token(&compact), Ok(resume));
     }

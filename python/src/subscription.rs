@@ -117,12 +117,12 @@ impl Subscription {
         })?)
     }
 
-    fn resume_token(&self, is_compact: bool) -> PyResult<Option<Vec<u8>>> {
+    fn resume_token(&self) -> PyResult<Option<Vec<u8>>> {
         let token = match self.read(broky_client::Subscription::resume_token)? {
             Some(token) => token,
             None => self.0.with(|reader| lock(&reader.last).0.clone())?,
         };
-        Ok(token.map(|token| if is_compact { token.to_compact_bytes() } else { token.as_bytes().to_vec() }))
+        Ok(token.map(|token| token.as_bytes().to_vec()))
     }
 
     fn stats(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {

@@ -135,12 +135,7 @@ class BaseSubscription(BaseReader[_native.Message]):
 
         Pass it as `start` to continue there. `None` until all initial retained values have arrived.
         """
-        return self._native.resume_token(is_compact=False)
-
-    @property
-    def compact_resume_token(self) -> bytes | None:
-        """Like `resume_token`, in about a tenth of the size. Clients before version 0.7.0 cannot read it."""
-        return self._native.resume_token(is_compact=True)
+        return self._native.resume_token()
 
     @property
     def stats(self) -> SubscriptionStats:

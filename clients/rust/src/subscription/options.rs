@@ -1,5 +1,6 @@
 //! Options of a subscription.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use broky_proto::SYSTEM_PREFIX;
@@ -15,10 +16,17 @@ use super::error::SubscribeError;
 
 /// A subscription's position in every vbucket, as opaque bytes. Store the bytes anywhere, and pass the token to
 /// [`Start::Resume`].
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, Debug)]
 pub struct ResumeToken {
-    bytes: Vec<u8>,
+    /// Encoded on demand, because programs take many more tokens than they store.
+    bytes: OnceLock<Vec<u8>>,
     pub(super) resume: v1::Resume,
+}
+
+impl PartialEq for ResumeToken {
+    fn eq(&self, other: &Self) -> bool {
+        self.resume == other.resume
+    }
 }
 
 impl ResumeToken {
@@ -28,25 +36,21 @@ impl ResumeToken {
     /// When the bytes are not a token, or were truncated or changed; see [`TokenError`].
     pub fn from_bytes(bytes: impl AsRef<[u8]>) -> Result<Self, TokenError> {
         let bytes = bytes.as_ref();
-        Ok(Self { bytes: bytes.to_vec(), resume: decode_token(bytes)? })
+        Ok(Self { bytes: bytes.to_vec().into(), resume: decode_token(bytes)? })
     }
 
     pub(super) fn new(resume: v1::Resume) -> Self {
-        Self { bytes: encode_token(&resume), resume }
+        Self { bytes: OnceLock::new(), resume }
     }
 
     /// The encoded token. [`ResumeToken::from_bytes`] restores the token from these bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
-        &self.bytes
-    }
-
-    /// The token in about a tenth of the size. [`ResumeToken::from_bytes`] restores it, but only from version 0.7.0 on.
-    #[must_use]
-    pub fn to_compact_bytes(&self) -> Vec<u8> {
-        let mut resume = self.resume.clone();
-        resume.pack();
-        encode_token(&resume)
+        self.bytes.get_or_init(|| {
+            let mut resume = self.resume.clone();
+            resume.pack();
+            encode_token(&resume)
+        })
     }
 
     /// Whether the subscription that created this token matched every message that `options` matches. Compares patterns

@@ -406,3 +406,13 @@ async fn token_is_refused_unless_a_message_can_match_both_subscriptions() {
         assert!(error.is_none_or(|error| error.to_string().contains("another subscription")));
     }
 }
+
+#[tokio::test]
+async fn token_is_compact_and_the_long_form_is_the_same_position() {
+    let (_broker, client) = start().await;
+    let token = in_time(client.subscribe(all())).await.unwrap().resume_token().unwrap();
+    assert!(token.as_bytes().starts_with(b"BRT\x02"));
+    let long = broky_proto::resume::encode_token(&broky_proto::resume::decode_token(token.as_bytes()).unwrap());
+    assert!(long.starts_with(b"BRT\x01"));
+    assert_eq!(broky_client::ResumeToken::from_bytes(long).unwrap(), token);
+}
