@@ -107,6 +107,8 @@ async fn metrics_count_what_was_done(workers: u16) {
     assert_eq!(during.get("broky_vbuckets_led"), f64::from(VBUCKETS));
     assert!(during.get("broky_connections_open") >= 1.0);
     assert!(before.names().all(|name| name.starts_with("broky_")));
+    let of_gossip: Vec<_> = before.names().filter(|name| name.starts_with("broky_gossip_")).collect();
+    assert_eq!(of_gossip, ["broky_gossip_comparisons_total", "broky_gossip_newer_maps_total"]);
     client.close().await;
     drop(subscription);
     node.until_nothing_is_left().await;

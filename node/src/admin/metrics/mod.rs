@@ -83,21 +83,6 @@ const TURN_SECONDS: &str = "Time for which a node thread has run without reading
 const TURN_WAIT_SECONDS: &str =
     "Time for which urgent tasks have waited for their node thread. Rising: look at the CPU.";
 
-/// Counters of an earlier gossip protocol that used datagrams. They stay at 0, so that dashboards that name them still
-/// work.
-const FORMER_COUNTERS: &[&str] = &[
-    "broky_gossip_received_datagrams_total",
-    "broky_gossip_sent_datagrams_total",
-    "broky_gossip_unsent_datagrams_total",
-    "broky_gossip_dropped_datagrams_total",
-    "broky_gossip_rumours_total",
-    "broky_gossip_foreign_total",
-    "broky_gossip_suspicions_total",
-    "broky_gossip_asks_total",
-    "broky_gossip_leaders_elsewhere_total",
-    "broky_gossip_swim_faults_total",
-];
-
 fn record_worker_counters(workers: &[WorkerStats]) {
     let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
     counter("broky_push_messages_total", sum(|w| w.shard.pushed_messages))
@@ -306,9 +291,6 @@ fn record_ports(admin: &Admin) {
     );
     counter("broky_gossip_newer_maps_total", peers.newer_maps.load(Ordering::Relaxed))
         .help("Comparisons that brought a newer cluster map. Rising fast: this node has no path to the raft leader.");
-    for name in FORMER_COUNTERS {
-        counter(name, 0).help("Always 0: gossip has no datagrams any more.");
-    }
 }
 
 fn record_latency(latency: Latency) {
