@@ -38,7 +38,7 @@ fn subscriber_with_a_position_ends_when_its_broker_is_started_anew() {
     let address = free();
     let file = folder("started-anew").join("position");
     let node = ServedNode::start_with(&["--listen", &address]);
-    let reader = node.subscribe(&["--from", file.to_str().unwrap()]);
+    let reader = node.subscribe(&["--position", file.to_str().unwrap()]);
     node.stop();
     let node = ServedNode::start_with(&["--listen", &address]);
     reader.wait().with_code(1).saying(&format!("delete {}", file.display()));

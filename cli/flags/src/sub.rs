@@ -1,19 +1,16 @@
 //! The flags of `broky sub`.
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use broky_shell::group_flags::{BacklogFlags, DeliveryFlags};
 use broky_shell::moment::parse_moment;
 use broky_shell::units::{parse_seconds, parse_time};
 use clap::ValueEnum;
+use clap::builder::{PathBufValueParser, TypedValueParser as _};
 
 use crate::placeholders::Template;
-
-/// Words that people try as a start position. They are rejected with a hint, because `--from` would take them for file
-/// names.
-const NO_STARTS: [&str; 8] = ["newest", "now", "end", "oldest", "beginning", "start", "first", "all"];
 
 #[derive(Debug, clap::Args)]
 pub struct SubArgs {
@@ -27,11 +24,11 @@ pub struct SubArgs {
     #[arg(long, env = "BROKY_ZONE", value_name = "Z")]
     pub zone: Option<String>,
     /// Where to begin: `live` (new messages), `earliest`, `latest` (the retained values), an age (`10m`)
-    /// or a time (`2026-12-18T10:30`). --from FILE means the same as --position FILE.
+    /// or a time (`2026-12-18T10:30`).
     #[arg(long, value_name = "START", default_value = "live", value_parser = parse_begin)]
     pub from: Begin,
     /// Save the read position in this file each second. A later run resumes at the saved position, and ignores --from.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = PathBufValueParser::new().try_map(check_file))]
     pub position: Option<PathBuf>,
     /// Begin with the last N matching messages that the nodes have in memory.
     #[arg(long, value_name = "N", conflicts_with_all = ["from", "position"])]
@@ -115,9 +112,6 @@ pub enum Begin {
     /// The subscription begins with the first message that was stored at this time or later, in nanoseconds since the
     /// Unix epoch.
     Since(i64),
-    /// The subscription begins at the position in this file. `--from FILE` means the same as `--position FILE`
-    /// ([`SubArgs::position`]).
-    File(PathBuf),
 }
 
 /// The format in which `broky sub` writes a message.
@@ -145,21 +139,21 @@ pub enum Ack {
 }
 
 fn parse_begin(text: &str) -> Result<Begin, String> {
-    // If a file with this name exists, the name means that file, even if it could also be a time.
-    let is_file = || Path::new(text).is_file();
     match text {
         "live" => Ok(Begin::Live),
         "earliest" => Ok(Begin::Earliest),
-        "latest" if !is_file() => Ok(Begin::Latest),
-        "" => Err("neither live nor earliest nor latest nor a time nor the name of a file".to_owned()),
-        folder if folder.ends_with('/') => Err("this is the name of a folder, not of a file".to_owned()),
-        word if NO_STARTS.contains(&word) && !is_file() => Err(format!(
-            "use live, earliest, latest, a time, or --last N; for a file with this name: --position {word}"
-        )),
-        text => match parse_moment(text).filter(|_| !is_file()) {
-            Some(moment) => Ok(Begin::Since(moment)),
-            None => Ok(Begin::File(text.into())),
-        },
+        "latest" => Ok(Begin::Latest),
+        text => parse_moment(text).map(Begin::Since).ok_or_else(|| {
+            "use live, earliest, latest, a time, or --last N; to keep the position in a file: --position FILE"
+                .to_owned()
+        }),
+    }
+}
+
+fn check_file(path: PathBuf) -> Result<PathBuf, &'static str> {
+    match path.as_os_str().as_encoded_bytes().ends_with(b"/") {
+        true => Err("this is the name of a folder, not of a file"),
+        false => Ok(path),
     }
 }
 

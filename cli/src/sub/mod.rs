@@ -50,11 +50,11 @@ async fn subscribe(args: &SubArgs) -> anyhow::Result<()> {
         return group::consume(args, name).await;
     }
     let options = options(args);
-    let file = position_file(args)?;
+    let file = args.position.as_deref().map(PositionFile::open).transpose()?;
     let start = match (file.as_ref().and_then(PositionFile::start), &args.from) {
         (Some(token), _) if token.covers(&options) => Start::Resume(token),
         (Some(token), _) => return Err(narrower(args, &token)),
-        (None, Begin::Live | Begin::Latest | Begin::File(_)) => Start::Live,
+        (None, Begin::Live | Begin::Latest) => Start::Live,
         (None, Begin::Earliest | Begin::Since(_)) => Start::Earliest,
     };
     let is_resumed = matches!(start, Start::Resume(_));
@@ -112,15 +112,6 @@ fn opener(args: &SubArgs, client: &Client, options: &SubscribeOptions) -> Opener
     }
 }
 
-/// Opens the file that stores the subscription's resume token. `None` when the command line names no such file.
-fn position_file(args: &SubArgs) -> anyhow::Result<Option<PositionFile>> {
-    let Some(path) = position_path(args) else { return Ok(None) };
-    if args.position.is_none() && !args.quiet {
-        say!("broky: the position is kept in the file {}", path.display());
-    }
-    PositionFile::open(path).map(Some)
-}
-
 /// The error for a position file that does not cover all requested patterns and key_partitions. Resuming from such a
 /// file could skip messages that the new subscription wants.
 fn narrower(args: &SubArgs, token: &ResumeToken) -> anyhow::Error {
@@ -132,19 +123,12 @@ fn narrower(args: &SubArgs, token: &ResumeToken) -> anyhow::Error {
         [] => String::new(),
         partitions => format!(" with --partition {}", list(partitions)),
     };
-    let (file, patterns) = (position_path(args).unwrap_or(Path::new("")).display(), list(token.patterns()));
+    let (file, patterns) = (args.position.as_deref().unwrap_or(Path::new("")).display(), list(token.patterns()));
     let words = format!(
         "the position in {file} is that of a subscription to {patterns}{partitions}, which has passed messages that this one \
          asks for. Use another file, or delete {file} to start over with new messages"
     );
     fail(FAILED, words)
-}
-
-fn position_path(args: &SubArgs) -> Option<&Path> {
-    match (&args.position, &args.from) {
-        (Some(path), _) | (None, Begin::File(path)) => Some(path),
-        (None, Begin::Live | Begin::Earliest | Begin::Latest | Begin::Since(_)) => None,
-    }
 }
 
 /// Connects and subscribes. Retries until a node accepts the subscription, at most for `--timeout`.
@@ -169,7 +153,7 @@ fn refusal(args: &SubArgs, error: SubscribeError) -> Refusal {
 
 /// Explains to the user why the subscription has ended.
 fn failure(args: &SubArgs, error: &SubscribeError) -> anyhow::Error {
-    match (position_path(args).map(Path::display), error) {
+    match (args.position.as_deref().map(Path::display), error) {
         (Some(file), SubscribeError::ForeignCluster(_)) => {
             let words = format!(
                 "the position in {file} belongs to another cluster: the broker was started anew and has lost its messages, \

@@ -16,7 +16,7 @@ pub(super) struct PositionFile {
 }
 
 impl PositionFile {
-    /// Opens the file of `--position` or `--from`. The file need not exist.
+    /// Opens the file of `--position`. The file need not exist.
     pub(super) fn open(name: &Path) -> anyhow::Result<Self> {
         let kept = match fs::read(name) {
             Ok(bytes) => {

@@ -248,7 +248,7 @@ impl<'a> Session<'a> {
         let oldest = match self.args.from {
             Begin::Since(moment) if !self.is_resumed => moment,
             Begin::Live if self.is_new_cluster => self.active_since,
-            Begin::Live | Begin::Earliest | Begin::Latest | Begin::Since(_) | Begin::File(_) => return false,
+            Begin::Live | Begin::Earliest | Begin::Latest | Begin::Since(_) => return false,
         };
         message.view().ts_broker() < oldest
     }

@@ -64,13 +64,13 @@ fn subscriber_that_has_enough_and_is_blocked_ends_on_a_signal() {
 fn position_of_a_blocked_subscriber_is_that_of_what_it_wrote() {
     let node = ServedNode::start();
     let file = folder("blocked").join("position");
-    let from = file.to_str().unwrap();
-    let first = node.subscribe(&["--from", from]);
+    let position = file.to_str().unwrap();
+    let first = node.subscribe(&["--position", position]);
     node.push_lines("k", &lines(0..MANY));
     wait_until_blocked(&first);
     let written = assert_ends(first, Signal::TERM, 0);
     let whole = u32::try_from(written.iter().filter(|byte| **byte == b'\n').count()).unwrap();
-    let mut second = node.run(&["sub", "--from", from]);
+    let mut second = node.run(&["sub", "--position", position]);
     let next: u32 = second.read_line().trim().parse().unwrap();
     assert!(next <= whole, "lines {whole} to {next} were skipped");
     let rest = lines(next + 1..MANY);
@@ -83,14 +83,14 @@ fn position_of_a_blocked_subscriber_is_that_of_what_it_wrote() {
 fn position_is_there_once_the_subscription_stands() {
     let node = ServedNode::start();
     let file = folder("confirmed").join("position");
-    let from = file.to_str().unwrap();
-    let first = node.subscribe(&["--from", from]);
+    let position = file.to_str().unwrap();
+    let first = node.subscribe(&["--position", position]);
     until("the position is written", || file.exists().then_some(()));
     first.end_by(Signal::KILL);
     // The first run has written nothing, but has stored its start position. So the second run gets all messages since
     // then.
     node.push_lines("k", &lines(0..10));
-    let second = node.run(&["sub", "--from", from, "--count", "10"]);
+    let second = node.run(&["sub", "--position", position, "--count", "10"]);
     assert_eq!(second.wait().with_code(0).stdout, lines(0..10));
     node.stop();
 }
@@ -99,8 +99,8 @@ fn position_is_there_once_the_subscription_stands() {
 fn killed_reader_goes_on_near_where_it_stopped() {
     let node = ServedNode::start();
     let file = folder("killed").join("position");
-    let from = file.to_str().unwrap();
-    let mut first = node.subscribe(&["--from", from]);
+    let position = file.to_str().unwrap();
+    let mut first = node.subscribe(&["--position", position]);
     until("the position is written", || file.exists().then_some(()));
     node.push_lines("k", &lines(0..10));
     assert_eq!(first.read(lines(0..10).len()), lines(0..10));
@@ -108,12 +108,12 @@ fn killed_reader_goes_on_near_where_it_stopped() {
     let copy = file.with_file_name("copy");
     until("the position covers the lines", || {
         fs::write(&copy, fs::read(&file).unwrap()).unwrap();
-        let rest = node.run(&["sub", "--from", copy.to_str().unwrap(), "--until-end"]).wait().with_code(0);
+        let rest = node.run(&["sub", "--position", copy.to_str().unwrap(), "--until-end"]).wait().with_code(0);
         rest.stdout.is_empty().then_some(())
     });
     first.end_by(Signal::KILL);
     node.push_lines("k", &lines(10..20));
-    let second = node.run(&["sub", "--from", from, "--count", "10"]);
+    let second = node.run(&["sub", "--position", position, "--count", "10"]);
     assert_eq!(second.wait().with_code(0).stdout, lines(10..20));
     node.stop();
 }

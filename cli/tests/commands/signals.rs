@@ -43,15 +43,15 @@ fn publisher_whose_terminal_closes_prints_its_summary(platform: Platform) {
 fn subscriber_whose_terminal_closes_keeps_its_position() {
     let node = ServedNode::start();
     let file = folder("hang-up").join("position");
-    let from = ["--from", file.to_str().unwrap()];
-    let mut first = Process::start(node.command(&["sub"]).args(from));
+    let position = ["--position", file.to_str().unwrap()];
+    let mut first = Process::start(node.command(&["sub"]).args(position));
     first.until_said("subscribed to");
     // `sub` also stores its position once a second. Send the signal sooner, so that only the signal can store it.
     node.push_lines("k", b"one\ntwo\n");
     assert_eq!((first.read_line(), first.read_line()), ("one\n".to_owned(), "two\n".to_owned()));
     first.end_by(Signal::HUP).with_code(0);
     node.push_lines("k", b"three\n");
-    let second = node.run(&[&["sub", "--count", "1"], &from[..]].concat());
+    let second = node.run(&[&["sub", "--count", "1"], &position[..]].concat());
     assert_eq!(second.wait().with_code(0).stdout, b"three\n");
     node.stop();
 }

@@ -28,7 +28,7 @@ fn position_of_a_narrower_subscription_is_refused() {
 #[test]
 fn start_that_is_none_is_refused_and_makes_no_file() {
     let folder = folder("starts");
-    for word in ["newest", "now", "beginning"] {
+    for word in ["newest", "now", "earlist", "app.position"] {
         let ended = Process::start(command(&["sub", "--from", word]).current_dir(&folder)).wait().with_code(2);
         assert!(ended.stderr.contains("earliest") && ended.stderr.contains("--position"), "{}", ended.stderr);
     }

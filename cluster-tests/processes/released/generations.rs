@@ -64,7 +64,7 @@ async fn loss_and_small_tokens_continue(folder: &str, names: &[&str]) {
     assert_eq!(read_news(node, &written["short_token"], "three").await, ["three"]);
     let position = files.path(&format!("{folder}/compact.position"));
     assert!(fs::read(&position).unwrap().starts_with(b"BRT\x02"), "the token is not compact");
-    let news = node.run(&["sub", "news", "--from", &position, "--count", "2"]).wait().with_code(0);
+    let news = node.run(&["sub", "news", "--position", &position, "--count", "2"]).wait().with_code(0);
     assert_eq!(news.text(), "two\nthree\n");
 }
 

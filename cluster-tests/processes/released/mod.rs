@@ -114,7 +114,7 @@ fn position_is_accepted(release: &str) {
     let files = Files::unpack(release, "position");
     let node = files.start_lone();
     // The messages were in the memory of the old process only, so the reader gets a gap and then new messages.
-    let mut reader = node.subscribe(&["--from", &files.path("lone.position"), "--count", "1"]);
+    let mut reader = node.subscribe(&["--position", &files.path("lone.position"), "--count", "1"]);
     until("the gap is reported", || reader.stderr().contains("lost)").then_some(()));
     node.push_lines("k", b"new\n");
     assert_eq!(reader.read_line(), "new\n");
