@@ -68,7 +68,8 @@ type Client struct {
 	reporters   map[string]*reporter // by server
 }
 
-// New returns a client. It sends nothing until its first call, and needs no closing. New fails only for invalid options.
+// New returns a client. It sends nothing until its first call, and needs no closing. New fails only for invalid options
+// or variables.
 func New(options Options) (*Client, error) {
 	c := &Client{timeout: cmp.Or(options.Timeout, timeoutDefault), tokenFunc: options.TokenFunc}
 	c.name = clientName(options.Name)
@@ -84,10 +85,9 @@ func New(options Options) (*Client, error) {
 		return nil, malformed("the list of servers has no address")
 	}
 	areURLs := !slices.ContainsFunc(servers, lacksScheme)
-	needsVariables := tlsVariable() != "" && !areURLs
 	// A URL can name a proxy with a public certificate.
 	latestTLS, err := followTLS(areURLs)
-	if err := failOrWarn(needsVariables, err); err != nil {
+	if err != nil {
 		return nil, err
 	}
 	for _, server := range servers {
@@ -98,7 +98,7 @@ func New(options Options) (*Client, error) {
 		c.servers = append(c.servers, root)
 		c.reporters[root] = &reporter{client: c, server: root, streams: map[*progress]struct{}{}}
 	}
-	if err := c.loadToken(options, needsVariables); err != nil {
+	if err := c.loadToken(options); err != nil {
 		return nil, err
 	}
 	c.connections = newConnections(options.HTTPClient, latestTLS)
@@ -107,7 +107,7 @@ func New(options Options) (*Client, error) {
 	return c, nil
 }
 
-func (c *Client) loadToken(options Options, needsVariables bool) error {
+func (c *Client) loadToken(options Options) error {
 	if c.tokenFunc != nil {
 		c.warnOfClearText()
 		return nil
@@ -127,10 +127,10 @@ func (c *Client) loadToken(options Options, needsVariables bool) error {
 	}
 	// The file can be meant for the commands, which would encrypt its token.
 	if server := c.plainServer(); server != "" {
-		return failOrWarn(false, malformed("BROKY_TOKEN_FILE: %s is set, but %s has no TLS", tlsVariable(), server))
+		return malformed("BROKY_TOKEN_FILE: %s is set, but %s has no TLS", tlsVariable(), server)
 	}
 	c.tokenFile, err = followToken()
-	return failOrWarn(needsVariables, err)
+	return err
 }
 
 func (c *Client) warnOfClearText() {

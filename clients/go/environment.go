@@ -6,7 +6,6 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"log/slog"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -30,15 +29,6 @@ func tlsVariable() string {
 		}
 	}
 	return ""
-}
-
-// The variables can be meant for the commands. So they stop only a client that needs them to select TLS.
-func failOrWarn(isNeeded bool, err error) error {
-	if err == nil || isNeeded {
-		return err
-	}
-	slog.Warn("broky: ignoring a setting", "error", err)
-	return nil
 }
 
 // serversOf splits lists with commas. Without any list, it reads BROKY_SERVER.

@@ -588,17 +588,16 @@ class Link {
     if (stated.length === 0) throw new TypeError("servers must be URLs, such as https://broky.example");
     const tlsVariable = TLS_VARIABLES.find(variable);
     const areUrls = stated.every((it) => it.includes("://"));
-    const needsVariables = Boolean(tlsVariable) && !areUrls;
     // A URL can name a proxy with a public certificate.
-    this.#tls = loadOrWarn(needsVariables, () => NodeTls.fromVariables(areUrls));
+    this.#tls = NodeTls.fromVariables(areUrls);
     this.servers = stated.map((it) => rootOf(it, this.#tls ? "https" : "http"));
     const plain = tlsVariable && this.servers.find((it) => it.startsWith("http:"));
     if (token === undefined) token = checkToken(variable("BROKY_TOKEN"));
     if (token && plain) console.error(`broky: ${tlsVariable} is set, but ${new URL(plain).origin} gets the token in clear text`);
     if (token === undefined && variable("BROKY_TOKEN_FILE")) {
       // The file can be meant for the commands, which would encrypt its token.
-      if (plain) console.error(`broky: ignoring BROKY_TOKEN_FILE: ${tlsVariable} is set, but ${new URL(plain).origin} has no TLS`);
-      else this.#tokenFile = loadOrWarn(needsVariables, followToken);
+      if (plain) throw new TypeError(`BROKY_TOKEN_FILE: ${tlsVariable} is set, but ${new URL(plain).origin} has no TLS`);
+      this.#tokenFile = followToken();
       token = this.#tokenFile;
     }
     this.#turn = Math.floor(Math.random() * this.servers.length);
@@ -1743,22 +1742,6 @@ function newDispatcher() {
   if (shared?.constructor.name !== "Agent" || shared.dispatch !== shared.constructor.prototype.dispatch) return undefined;
   const { options, factory } = Object.fromEntries(Object.getOwnPropertySymbols(shared).map((it) => [it.description, shared[it]]));
   return options && new shared.constructor({ ...options, factory });
-}
-
-/**
- * The variables can be meant for the commands. So they stop only a client that needs them to select TLS.
- * @template T
- * @param {boolean} isNeeded
- * @param {() => T} load
- */
-function loadOrWarn(isNeeded, load) {
-  try {
-    return load();
-  } catch (error) {
-    if (isNeeded) throw error;
-    console.error(`broky: ignoring a setting: ${error}`);
-    return undefined;
-  }
 }
 
 /** @returns {string[]} */

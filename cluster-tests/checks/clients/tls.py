@@ -94,7 +94,7 @@ def wrong_settings(shell: Shell) -> None:
 
 
 def foreign_variables(shell: Shell) -> None:
-    """Programs for 0.5.0 run beside variables that are meant for the commands, and that 0.5.0 ignored."""
+    """No program runs without the identity that its variables name, whatever the form of its servers."""
     file = shell.folder / f"{shell.language}.foreign"
     file.write_text("foreign")
     missing = str(shell.folder / "missing")
@@ -106,12 +106,13 @@ def foreign_variables(shell: Shell) -> None:
     plain = partial(shell.client, BROKY_SERVER=f"http://{address}")
     refusal(secure(), "got Bearer right")
     refusal(secure(BROKY_TOKEN_FILE=str(file)), "got Bearer right")
-    refusal(secure(BROKY_TLS_CERT=missing, BROKY_TLS_KEY=missing), "got Bearer right")
-    refusal(secure(BROKY_TOKEN="", BROKY_TOKEN_FILE=missing), "got None")
-    refusal(plain(BROKY_TOKEN="", BROKY_TOKEN_FILE=str(file)), "got None")
-    refusal(plain(BROKY_SERVER=address, BROKY_TLS_CA="", BROKY_TOKEN="", BROKY_TOKEN_FILE=missing), "got None")
-    refusal(plain(BROKY_TLS_CA=missing), "got Bearer right")
-    refusal(plain(BROKY_TLS_CA="", BROKY_TLS_CERT=missing), "got Bearer right")
+    refusal(secure(BROKY_TLS_CERT=missing, BROKY_TLS_KEY=missing), "BROKY_TLS_CERT cannot be read")
+    refusal(secure(BROKY_TOKEN="", BROKY_TOKEN_FILE=missing), "BROKY_TOKEN_FILE cannot be read")
+    refusal(plain(BROKY_TOKEN="", BROKY_TOKEN_FILE=str(file)), "has no TLS")
+    refusal(plain(BROKY_SERVER=address, BROKY_TLS_CA="", BROKY_TOKEN="", BROKY_TOKEN_FILE=missing), "BROKY_TOKEN_FILE cannot be read")
+    refusal(plain(BROKY_TLS_CA=missing), "BROKY_TLS_CA cannot be read")
+    refusal(plain(BROKY_TLS_CA="", BROKY_TLS_CERT=missing), "need each other")
+    refusal(plain(), "got Bearer right")
 
 
 class Echo(BaseHTTPRequestHandler):
