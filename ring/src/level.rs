@@ -15,12 +15,8 @@ pub struct Level(pub u32);
 impl Level {
     /// Stored [generations](crate::generation) of this level or above have their own first offsets.
     pub const GENERATIONS: Self = Self(4);
-    /// 0.6.0: replicas keep retry keys apart from producers.
-    pub const RETRY_KEYS: Self = Self(7);
     /// Stored log entries of this level or above record their [losses](crate::loss).
     pub const LOSSES: Self = Self(9);
-    /// 0.7.0: in `PubSub`, each subject of signed tokens has its own retry keys, and resume tokens can have suffixes.
-    pub const PUBSUB: Self = Self(10);
     /// 0.8.0: retries have one kind of identity, and replicas keep the messages that a rejecting group has not read.
     /// Resume tokens of `PubSub` have patterns.
     pub const KEEPING: Self = Self(11);

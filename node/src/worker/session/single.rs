@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use broky_proto::error::Refusal;
 use broky_proto::id::{ProducerId, Sequence};
 use broky_proto::v1::{ErrorCode, Outcome, OutcomeKind, PushResponse};
-use broky_ring::level::Level;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 
@@ -22,8 +21,7 @@ use crate::worker::requests::{Proof, PushTicket};
 const UNPROVEN: &str = "later messages of this producer are stored, and the node no longer knows whether this one is; \
     send one request at a time, or use a retry key";
 
-/// A new cluster raises its feature level just after its founding. A push looks for the level so often, at this interval.
-const LEVEL_LOOKS_MAX: usize = 100;
+/// While a new cluster raises its feature level, a push looks for that level at this interval.
 const LEVEL_PAUSE: Duration = Duration::from_millis(50);
 
 /// The permission of the user's rate limit to read and push one request.
@@ -42,14 +40,11 @@ impl Session {
     /// request counts as still arriving.
     pub(crate) async fn await_retry_keys(&self, request_bytes: usize) -> Result<(), Refusal> {
         let mut arrival = self.arrival();
-        for _ in 0..LEVEL_LOOKS_MAX {
-            if self.has_level(Level::RETRY_KEYS) {
-                return Ok(());
-            }
+        while self.worker.awaits_first_level() {
             arrival.note_buffered(request_bytes)?;
             tokio::time::sleep(LEVEL_PAUSE).await;
         }
-        Err(Refusal::new(ErrorCode::NotReady, "a retry key needs 0.6.0 on all nodes: finish the upgrade"))
+        Ok(())
     }
 
     /// Waits while the user exceeds its rate limit. Read the request only after that, so that flow control stops the client.

@@ -88,7 +88,7 @@ impl Batches {
         let (mut deliveries, confirmed) = Deliveries::open(session, open).await?;
         deliveries.leave_when_aside();
         let charge = session.charge_reader(confirmed.vbuckets as usize * OFFSET_BYTES)?;
-        let suffix = (short_tokens && session.has_level(Level::PUBSUB)).then(Suffix::default);
+        let suffix = short_tokens.then(Suffix::default);
         let builder = Builder { suffix, ..Builder::new(&confirmed, &start, position) };
         Ok(Self { deliveries, builder, postponed: None, _charge: charge })
     }
