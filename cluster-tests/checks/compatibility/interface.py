@@ -5,7 +5,7 @@
 A part fails for a change that can stop a program of that release, whatever the new version number allows. Then it plants such
 changes in a copy of the source, and fails unless it finds each of them. `.ci/run interface` installs the tools.
 
-The module interface_PART.py says what a part compares.
+The module interface_PART.py says what a part compares. Its INTENDED lists the breaks that the changelog names.
 """
 
 from __future__ import annotations

@@ -36,11 +36,28 @@ def edited_copy(name: str, folder: str, edits: Iterable[Edit]) -> Path:
         if (ROOT / file).is_file():
             (copy / file).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / file, copy / file)
-    for edit in edits:
-        text = (copy / edit.file).read_text()
-        assert edit.old in text, f"{edit.file} no longer has `{edit.old}`: plant this change in another place"
-        (copy / edit.file).write_text(text.replace(edit.old, edit.new))
+    apply_edits(copy, edits)
     return copy
+
+
+def apply_edits(root: Path, edits: Iterable[Edit]) -> None:
+    for edit in edits:
+        text = (root / edit.file).read_text()
+        assert edit.old in text, f"{edit.file} no longer has `{edit.old}`: bring this edit up to date"
+        (root / edit.file).write_text(text.replace(edit.old, edit.new))
+
+
+def expect_in_changelog(entry: str) -> None:
+    """`entry` is a part of the changelog's section for the next release."""
+    section = (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1]
+    assert entry in " ".join(section.split()), f"the changelog lacks `{entry}`"
+
+
+def unintended(findings: Iterable[str], intended: Mapping[str, str]) -> list[str]:
+    """Omits the findings that a key of `intended` matches. Its value is the change's entry in the changelog."""
+    for entry in intended.values():
+        expect_in_changelog(entry)
+    return [finding for finding in findings if not any(re.search(pattern, finding) for pattern in intended)]
 
 
 def expect_none(findings: Iterable[str], meaning: str = "keep the old forms working, for the programs of the last release") -> None:

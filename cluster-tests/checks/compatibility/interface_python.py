@@ -14,7 +14,7 @@ from pathlib import Path
 import griffe
 import tomllib
 
-from checks.compatibility.interface_edits import Edit, edited_copy, expect_all, expect_none
+from checks.compatibility.interface_edits import Edit, edited_copy, expect_all, expect_none, unintended
 from checks.script import ROOT
 
 PACKAGE = "python/package/broky"
@@ -23,6 +23,7 @@ PRIVATE = ("_options", "_fixtures")
 # The constants of the adapters that list the options of a URL, of the transport, and of `broker_use_ssl`.
 OPTION_LIST = re.compile(r"\w*OPTIONS|SSL_NAMES")
 COLOUR = re.compile(r"\x1b\[\d+m")
+INTENDED = {r"\bcompact_resume_token\b": "`resume_token` for `compact_resume_token`"}
 BREAKS = {
     r"aio\.py.*connect.*removed": Edit(f"{PACKAGE}/aio.py", "def connect(", "def renamed("),
     r"Message\.key.*removed": Edit(f"{PACKAGE}/_native.pyi", "def key(", "def renamed("),
@@ -47,8 +48,9 @@ ADDITIONS = [
 
 
 def check(release: Path) -> str:
-    expect_none(compare(release, ROOT))
-    expect_none(compare(release, edited_copy("python", "python", ADDITIONS)), "planted additions count as breaks")
+    expect_none(unintended(compare(release, ROOT), INTENDED))
+    with_additions = compare(release, edited_copy("python", "python", ADDITIONS))
+    expect_none(unintended(with_additions, INTENDED), "planted additions count as breaks")
     expect_all(BREAKS, compare(release, edited_copy("python", "python", BREAKS.values())))
     return f"the interface is kept, {len(ADDITIONS)} planted additions passed, and {len(BREAKS)} planted breaks were found"
 

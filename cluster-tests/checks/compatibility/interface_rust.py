@@ -15,11 +15,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from checks.compatibility.interface_edits import WORK, Edit, edited_copy, expect_all, expect_none
+from checks.compatibility.interface_edits import WORK, Edit, edited_copy, expect_all, expect_none, unintended
 from checks.script import ROOT, unavailable
 
 CLIENT = "broky_client"
 CRATES = (CLIENT, "broky_net", "broky_proto")
+INTENDED = {
+    r"\bErrorCode::cause\b": "replace `ErrorCode::cause`",
+    r"\bResumeToken::to_compact_bytes\b": "use `as_bytes` for `to_compact_bytes`",
+}
 BREAKS = {
     r"inherent_method_missing.*Message::ts_producer": Edit("clients/rust/src/message.rs", "pub fn ts_producer(", "pub fn renamed("),
     r"enum_variant_added.*TokenError:Planted":
@@ -35,7 +39,7 @@ def check(release: Path) -> str:
         unavailable("cargo-semver-checks is missing", "run .ci/run interface")
     baseline = document(release, "released")
     hide_unexposed(baseline)
-    expect_none(compare(baseline, ROOT, "current"))
+    expect_none(unintended(compare(baseline, ROOT, "current"), INTENDED))
     # Cargo tells the crates of two checkouts apart only by their versions.
     version = re.findall(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[0]
     versions = [Edit("Cargo.toml", f'\nversion = "{version}"', '\nversion = "99.0.0"'), Edit("Cargo.toml", f'"={version}"', '"=99.0.0"')]
@@ -105,4 +109,7 @@ def compare(old: Docs, source: Path, name: str) -> Iterator[str]:
                               capture_output=True, text=True, check=False)
         failures = re.findall(r"^--- failure .*?(?=^--- |\Z)", done.stdout, re.MULTILINE | re.DOTALL)
         assert failures or not done.returncode, f"cargo-semver-checks failed; a newer Rust may need a newer version of it\n{done.stderr}"
-        yield from failures
+        for failure in failures:
+            # One failure lists all items that break the same rule.
+            items = failure.partition("Failed in:")[2].strip().splitlines()
+            yield from [f"{failure.splitlines()[0]} {item.strip()}" for item in items] or [failure]

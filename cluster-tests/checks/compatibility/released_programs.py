@@ -12,6 +12,8 @@ runs the release's scripts there, one after another:
     python    its tests of the Python package and its adapters, and mypy for its examples
     jobs      its check of the commands for jobs, requests and locks
     recipes   its tutorial, its recipes and its example application, as they are written
+
+upgrade_steps.py has the only changes to that copy, each with its entry in the changelog.
 """
 
 from __future__ import annotations
@@ -25,19 +27,13 @@ from functools import cached_property
 from pathlib import Path
 
 from checks.clients.languages import run
-from checks.nodes import THROW_AWAY, Cluster, Processes
+from checks.compatibility.interface_edits import apply_edits, expect_in_changelog
+from checks.compatibility.upgrade_steps import STEPS
+from checks.nodes import ADMIN_VARIABLE, THROW_AWAY, Cluster, Processes
 from checks.script import RELEASES, ROOT, new_parser, released_source, run_part
 
 PARTS = ("go", "clients", "rust", "workers", "python", "jobs", "recipes")
 PACKAGES = ("clients/go", "clients/typescript", "python/package")
-# These texts of the release are replaced, by file. Give each its reason: a private name, or a corrected result.
-REPLACED = {
-    # An evicted result is no longer called pending.
-    "python/tests/test_celery_results.py": {'.state == "PENDING"': '.state in ("PENDING", "LOST")'},
-    # A full group no longer drops messages by default.
-    "python/tests/test_callers.py": {'"jobs", backlog_max=65536': '"jobs", backlog_max=65536, when_full="drop_oldest"'},
-    "python/tests/test_queues.py": {'"lossy", "k",': '"lossy", "k", when_full="drop_oldest",'},
-}
 RUST_MANIFEST = f"""
 [package]
 name = "released"
@@ -70,8 +66,10 @@ def main() -> None:
 
 
 def throw_away_program(binary: str, path: Path) -> str:
-    """Writes a script that runs the binary. Its nodes keep only the files that their flags ask for, as the release expects."""
-    variables = [f"{name}={value}" for name, value in THROW_AWAY.items()]
+    """Writes a script that runs the binary. Its nodes keep only the files that their flags ask for, as the release expects.
+    Its nodes and commands share an admin's token. The changelog has both upgrade steps.
+    """
+    variables = [f"{name}={value}" for name, value in (THROW_AWAY | ADMIN_VARIABLE).items()]
     path.parent.mkdir()
     path.write_text(f'#!/bin/sh\nexport {shlex.join(variables)}\nexec {shlex.quote(binary)} "$@"\n')
     path.chmod(0o755)
@@ -93,11 +91,9 @@ class Release:
             shutil.copytree(ROOT / package, self.root / package, ignore=shutil.ignore_patterns("*_test.go"))
         for test in (source / "clients/go").glob("*_test.go"):
             shutil.copy(test, self.root / "clients/go")
-        for file, replacements in REPLACED.items():
-            for old, new in replacements.items():
-                text = (self.root / file).read_text()
-                assert old in text, f"a replacement in {file} is out of date"
-                (self.root / file).write_text(text.replace(old, new))
+        for entry, edits in STEPS.items():
+            expect_in_changelog(entry)
+            apply_edits(self.root, edits)
         (self.root / "target").mkdir()
         (ROOT / "target/go").mkdir(exist_ok=True)
         (self.root / "target/go").symlink_to(ROOT / "target/go")  # Go's standard library is compiled there
