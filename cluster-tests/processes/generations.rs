@@ -107,7 +107,7 @@ fn word_alone_lets_a_lone_survivor_take_pushes() {
     until_gone(cluster.admin(0), &["b", "c"]);
     set(&cluster.nodes[0], "alone");
     until_nodes(cluster.admin(0), &[("a", "alive")]);
-    // Scripts for earlier releases still forget the node.
+    // A script may forget a node that has already left.
     cluster.nodes[0].operate(&["forget", "b"]).with_code(0);
     let [_, c] = ["b", "c"].map(|name| cluster.join(name));
     cluster.until_ready();

@@ -4,7 +4,7 @@
     target/bench/bin/python scripts/bench/jobs [--binary target/release/broky] [--old PATH] [--runs 3] [--quick] [PART...]
 
 The parts `plain`, `named` and `scale` print ratios. Their two sides take turns on fresh nodes, and the medians count. They need
-no Python package, and `plain` needs the older program. The part `handler` needs valkey-server.
+no Python package, and `plain` needs the last release. The part `handler` needs valkey-server.
 """
 
 from __future__ import annotations

@@ -289,7 +289,7 @@ def lost_job(cluster: Cluster, client: Client) -> None:
 
 
 def fair_turns(client: Client) -> None:
-    wait_for("the cluster has the feature level", lambda: not client("createQueue", "fair", fair=2).fails())
+    client("createQueue", "fair", fair=2).result()
     client("updateQueue", "fair", fair=False).result()
     assert client("createQueue", "fair", fair=2).fails(), "the update has not changed the queue"
     for tenant in "aaab":

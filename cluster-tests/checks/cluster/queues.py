@@ -70,13 +70,8 @@ class Queues(Cluster):
 
     def create(self, *flags: str) -> None:
         command = [self.binary, "groups", "create", GROUP, "job.*", *flags, "--admin", self.admins[0]]
-
-        def is_created() -> bool:
-            done = subprocess.run(command, capture_output=True, text=True, check=False)
-            assert done.returncode == 0 or "upgraded" in done.stderr, f"the group is not created: {done.stderr}"
-            return done.returncode == 0
-
-        self.wait_for("the new cluster has its feature level", is_created)
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, f"the group is not created: {done.stderr}"
 
     def push_jobs(self, numbers: Iterable[int], padding: int = 0, keys: int = 1000) -> None:
         producer, tail = self.client("producer", "push", "--keyed"), " " * padding

@@ -43,7 +43,7 @@ pub(super) struct LimitedBody<B> {
 impl Deadline {
     /// The deadline of a request that has just arrived. `None` without the header, and for requests that are not gRPC.
     ///
-    /// A malformed value sets no deadline either, because earlier releases serve such calls.
+    /// A malformed value sets no deadline either, and the call is served.
     pub(super) fn of<B>(request: &Request<B>) -> Option<Self> {
         timeout_of(request).map(|timeout| Self(Instant::now() + timeout))
     }
