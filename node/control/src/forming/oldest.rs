@@ -151,12 +151,15 @@ fn low_level_reason(map: &ClusterMap, own_name: &str, needed: Level) -> String {
     let others = map.nodes().map(|(_, node)| node).filter(|node| node.name != own_name);
     let dead: BTreeSet<&str> = others.filter(|node| node.liveness != Liveness::Alive).map(|node| &*node.name).collect();
     let level = map.level();
-    let cause = format!("the feature level {needed}: the cluster has {level} while it lists a node older than 0.7.0");
+    let cause = format!(
+        "the feature level {needed}: the cluster has {level} while it lists a node that is older than 0.7.0, or has died \
+         during the founding"
+    );
     match Vec::from_iter(dead).as_slice() {
-        [] => format!("{cause}. If this node was the older one, start it with 0.7.0 first"),
-        [name] => format!("{cause}. Upgrade node {name} to 0.7.0, or remove it with `broky forget {name}`"),
+        [] => format!("{cause}. If that was this node, start it with 0.7.0 first"),
+        [name] => format!("{cause}. Start node {name} with 0.7.0, or remove it with `broky forget {name}`"),
         names => format!(
-            "{cause}. Of the dead nodes {}, upgrade each older one to 0.7.0, or remove it with `broky forget`",
+            "{cause}. Start each of the dead nodes {} with 0.7.0, or remove it with `broky forget`",
             names.join(", ")
         ),
     }

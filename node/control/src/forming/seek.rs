@@ -174,7 +174,7 @@ impl Forming {
             return;
         }
         if self.config.is_too_old(&met.process) {
-            return self.handle_older_answer(met, round);
+            return self.handle_older_answer(met, given, round).await;
         }
         let Some((cluster, ancestry)) = &met.generation else {
             round.is_any_joining |= met.answer.is_joining;
@@ -199,11 +199,22 @@ impl Forming {
     }
 
     /// An older process takes part in no founding. If it would only join, the new cluster refuses it later.
-    fn handle_older_answer(&self, met: Met, round: &mut Round) {
+    async fn handle_older_answer(self: &Arc<Self>, met: Met, given: &BTreeSet<String>, round: &mut Round) {
         round.is_any_joining |= met.answer.is_joining;
         round.faults.push(format!("node {} is older than 0.7.0: start it with this release", met.process.name));
-        let is_fellow_founder = settings::would_found(&met.process) && !self.config.join.is_empty();
-        if is_fellow_founder || !met.answer.cluster.is_empty() {
+        let concerns_me = if met.answer.cluster.is_empty() {
+            settings::would_found(&met.process) && !self.config.join.is_empty()
+        } else if given.contains(&met.address) {
+            true
+        } else if let Some(map) = self.gossip.fetch_bare_map(&met.address).await {
+            // The cluster of a stranger can still call the address that this process has taken over.
+            self.belongs_to(&map, &met.process.cluster_name)
+        } else {
+            // It may be this process's own cluster, so found none in this round.
+            round.has_cluster = true;
+            false
+        };
+        if concerns_me {
             round.older = Some(met);
         }
     }

@@ -80,14 +80,14 @@ impl Forming {
         while let Some(Ok(met)) = meeting.join_next().await {
             let Some(met) = met.filter(|met| *met.process.boot != self.node.boot.0) else { continue };
             lock(&self.rivals).note_answer(&met);
-            // An older process counts as no answer, so the survivors of a lost majority await its node.
-            if self.config.is_too_old(&met.process) {
-                if self.config.matches_name(&met.process) {
-                    self.warn_of_older(&met);
-                }
+            let own = self.own_description();
+            // An older process of a node counts as no answer, so the survivors of a lost majority await that node.
+            let is_of_node =
+                met.answer.cluster == own.answer.cluster || self.node.node_called(&met.process.name).is_some();
+            if self.config.is_too_old(&met.process) && is_of_node && self.config.matches_name(&met.process) {
+                self.warn_of_older(&met);
                 continue;
             }
-            let own = self.own_description();
             // `--join` can spell an address differently than the map.
             if met.answer.cluster == own.answer.cluster {
                 lock(&self.rivals).absentees.remove(&met.address);
@@ -252,7 +252,9 @@ impl Forming {
                 }
             }
             Verdict::Found => {
-                let level = usable.iter().map(|met| Level(met.process.level)).fold(self.config.level, Level::min);
+                let levels = usable.iter().map(|met| Level(met.process.level));
+                let level =
+                    levels.filter(|level| *level >= self.config.oldest_level).fold(self.config.level, Level::min);
                 if let Err(error) = self.found_generation(&own, &survivors, &gone, level).await {
                     tracing::info!(%error, "the raft group was not re-founded yet");
                 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use broky_proto::id::MapVersion;
 use broky_proto::peer_v1 as pb;
 use broky_ring::level::Level;
-use broky_ring::map::{DiffError, MapDiff};
+use broky_ring::map::{ClusterMap, DiffError, MapDiff};
 use thiserror::Error;
 
 use super::Gossip;
@@ -46,6 +46,15 @@ impl Gossip {
     pub(crate) async fn fetch_map(self: &Arc<Self>, address: &str, since: MapVersion) -> Result<MapDiff, PullError> {
         let response = self.ask_for_map(address, since).await?;
         decode_map(&response.diff, response.origin.as_ref()).ok_or(PullError::Malformed)
+    }
+
+    /// Gets a peer's map without the facts beside its bytes, so also from a release that is too old. `None` when that fails.
+    pub(crate) async fn fetch_bare_map(self: &Arc<Self>, address: &str) -> Option<ClusterMap> {
+        let response = self.ask_for_map(address, MapVersion(0)).await.ok()?;
+        let (diff, _) = postcard::take_from_bytes(&response.diff).ok()?;
+        let mut map = ClusterMap::default();
+        map.merge(diff).ok()?;
+        Some(map)
     }
 
     /// Asks a peer for the changes of its map, and exchanges clocks with it.

@@ -11,6 +11,7 @@ use broky_proto::peer_v1 as pb;
 use broky_proto::time::Timestamp;
 use broky_ring::command::{Command, Effect, Outcome};
 use broky_ring::health::{Health, REVIEW_PAUSE};
+use broky_ring::level::Level;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -87,6 +88,10 @@ async fn keep_deciding(monitor: Arc<Monitor>) {
 }
 
 async fn decide(monitor: &Arc<Monitor>, me: Member) {
+    // A founder can register below this level. A node of 0.7.0 would then ignore the command, and its state would differ.
+    if monitor.node.map().level() < Level::OLDEST {
+        return;
+    }
     let stalls = &monitor.stalls;
     let needs_answers = lock(&stalls.health).needs_answers(stalls.now());
     let answers = if needs_answers { ask_peers(monitor, me).await } else { Vec::new() };

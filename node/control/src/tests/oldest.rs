@@ -62,6 +62,22 @@ fn node_that_joins_an_older_one_ends_and_founds_nothing() {
 }
 
 #[test]
+fn call_of_an_older_cluster_ends_only_its_own_node() {
+    let specs = Spec::many(3);
+    let mut instances = form(&specs, [LEVEL_OF_0_6_0; 3]);
+    drop(instances.remove(2));
+    let lone = |name: &str| {
+        let config =
+            ControlConfig { addresses: specs[2].config.addresses.clone(), awaits_call: true, ..lone_config(name) };
+        Spec { config, address: specs[2].address }.start()
+    };
+    assert_ends_unregistered(&lone("n2"));
+    let stranger = [lone("stranger")];
+    assert_ne!(until_formed(&stranger), instances[0].map().cluster());
+    assert_eq!(stranger[0].ended(), None);
+}
+
+#[test]
 fn node_founds_no_cluster_with_an_older_one() {
     let specs = Spec::many(2);
     let older = specs[0].released(LEVEL_OF_0_6_0).start();
