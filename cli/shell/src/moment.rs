@@ -8,7 +8,10 @@ use jiff::tz::TimeZone;
 ///
 /// A date or time without an offset or a zone is local time.
 pub fn parse_moment(text: &str) -> Option<i64> {
-    // Accept a duration only with a unit, because `--from` treats a plain number as a file name.
+    // A plain number is more likely a mistaken offset than a duration, or a date such as 20261218.
+    if text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
     if text.ends_with(|c: char| c.is_ascii_alphabetic())
         && let Ok(ago) = humantime::parse_duration(text)
     {
@@ -42,7 +45,7 @@ mod tests {
         for good in ["2026-12-18", "2026-12-18T10:30", "2026-12-18 10:30:05", "2026-12-18T10:30:05.25Z"] {
             assert!(parse_moment(good).is_some(), "{good}");
         }
-        for other in ["latest", "10", "m", "-5m", "position", "2026-13-01", "1st", "1h30", "0", ""] {
+        for other in ["latest", "10", "20261218", "m", "-5m", "position", "2026-13-01", "1st", "1h30", "0", ""] {
             assert_eq!(parse_moment(other), None, "{other}");
         }
     }

@@ -53,7 +53,7 @@ fn other_bytes_stay() {
 
 #[test]
 fn utf16_without_a_leading_mark_is_rejected_after_the_earlier_lines() {
-    for text in ["1\n2\n", "\r\nk\t日本\r\n", "ключ\tда\r\n", "no line end", "\u{feff}a\tb\r\n"] {
+    for text in ["1\n2\n", "\r\nk\t日本\r\n", "ключ\tда\n", "no line end", "\u{feff}a\tb\r\n"] {
         for bytes in [u16::to_le_bytes, u16::to_be_bytes] {
             let input = [b"first\n".to_vec(), utf16(text, bytes)].concat();
             assert_eq!(read(&input, 100), (b"first\n".into(), Some(TextError::Unsupported)), "{text}");
@@ -93,7 +93,7 @@ fn other_encoding_after_utf16_is_rejected_after_the_earlier_lines() {
         let input = [b"\xff\xfea\0\n\0", appended].concat();
         assert_eq!(read(&input, 100), (b"a\n".into(), Some(TextError::Damaged)), "{appended:?}");
     }
-    for (text, bytes) in ["ਪਰ ਪਰ", "晚上\n", "天地"]
+    for (text, bytes) in ["ਪਰ", "早上", "a\0b\n", "晚上\n", "天地"]
         .into_iter()
         .flat_map(|it| [(it, u16::to_le_bytes as fn(_) -> _), (it, u16::to_be_bytes)])
     {
