@@ -51,7 +51,7 @@ impl<'a> Lock<'a> {
             match event {
                 Some(Ok(GroupEvent::Message(message))) => message.ack(),
                 Some(Ok(GroupEvent::Gap(_))) => {}
-                Some(Err(error)) if !error.is_retryable() => return in_use(&error.to_string()),
+                Some(Err(error)) if !error.is_retryable() => return refused(error),
                 // The membership has ended, for example because the cluster restarted. Take the lock again.
                 Some(Err(_)) | None => match join(self.reach, &self.client, &self.group, Duration::ZERO).await {
                     Ok(member) => self.member = member,
@@ -84,18 +84,17 @@ async fn join(reach: Reach<'_>, client: &Client, group: &str, wait: Duration) ->
                 tokio::time::sleep(pause).await;
                 pause = (2 * pause).min(pause_max);
             }
-            Err(reason) => return Err(in_use(&reason)),
+            Err(reason) => return Err(refused(GroupError::Mismatch(reason))),
         }
     }
 }
 
-/// Builds the error for the user when the cluster refuses the lock. `reason` is the cluster's error text.
-fn in_use(reason: &str) -> anyhow::Error {
-    let words = match reason.split_once("in use by ") {
-        Some((_, holder)) => format!("Topic already being used by {holder}"),
-        None => format!("the topic cannot be locked: {reason}"),
-    };
-    fail(FAILED, words)
+/// Builds the error for the user when the cluster refuses the lock. The reason of a mismatch names the holder.
+fn refused(error: GroupError) -> anyhow::Error {
+    match error {
+        GroupError::Mismatch(reason) => fail(FAILED, format!("Topic already being used: {reason}")),
+        error => fail(FAILED, format!("the topic cannot be locked: {error}")),
+    }
 }
 
 /// The name of the consumer group that locks a key. Group names allow only ASCII letters, digits, `.`, `-` and `_`. So

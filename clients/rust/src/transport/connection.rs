@@ -46,6 +46,7 @@ const WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
 const CONNECTION_WINDOW_BYTES_MIN: u32 = 64 << 20;
 
 /// Error texts that indicate wrong TLS settings. When a connection error contains one of them, a retry cannot help.
+/// A further field of [`Attempt`] would break the patterns of programs, so the text must tell.
 ///
 /// - "this port ...": only one side uses TLS.
 /// - "invalid peer certificate": the client does not trust the node's CA.
