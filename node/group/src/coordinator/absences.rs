@@ -13,8 +13,9 @@ use broky_proto::time::Timestamp;
 
 use super::action::{Action, CallId};
 use super::context::Context;
+use super::host::Step;
+use super::member;
 use super::seats::Seats;
-use super::{Step, member};
 use crate::clock::Pause;
 use crate::group::Group;
 use crate::members::{MemberId, REJOIN_MAX};

@@ -1,10 +1,12 @@
 //! The actions that a coordinator requests from its driver, and the ids with which the driver answers.
 
-use broky_proto::error::Refusal;
-use broky_proto::id::VBucketId;
-use bytes::Bytes;
+use std::collections::BTreeMap;
 
-use super::Deletion;
+use broky_proto::error::Refusal;
+use broky_proto::id::{Offset, VBucketId};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
 use crate::options::GroupName;
 
 /// Identifies one run of a group at a coordinator. A key is never reused, so a late answer reaches no other run.
@@ -84,9 +86,41 @@ pub enum Note {
     CannotStart,
     /// The group has neither members nor messages, and stops to make room for another one.
     Rests,
-    /// The group has had no members for [`Settings::idle_max`](super::Settings::idle_max), or fills up without any.
+    /// The group has had no members for [`Settings::idle_max`](crate::Settings::idle_max), or fills up without any.
     Abandoned {
         /// How to end that.
         cure: String,
     },
 }
+
+/// The result of a request to delete a group.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum Deletion {
+    /// The group is deleted.
+    Deleted,
+    /// There is no group of this name.
+    Unknown,
+    /// The group has members.
+    InUse {
+        /// The names of the members.
+        members: Vec<String>,
+    },
+    /// The group is not deleted. A retry can succeed.
+    Failed {
+        /// The cause, as a text for operators.
+        reason: String,
+    },
+}
+
+/// The oldest messages of the cluster.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Starts {
+    /// The first offset of each vbucket at its leader.
+    pub offsets: BTreeMap<VBucketId, Offset>,
+    /// When the oldest message of any node was stored, in Unix nanoseconds.
+    pub oldest_stored_at: Option<i64>,
+}
+
+/// For some vbuckets: the offset below which all acknowledged messages lie.
+pub type Ends = Vec<(VBucketId, Offset)>;

@@ -8,19 +8,19 @@ use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use broky_proto::frame;
-use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{ConsumeResponse, ErrorCode, JobCounts};
 use bytes::Bytes;
 
-use super::Step;
-use super::action::{Action, CallId, Note, Ticket};
+use super::access::{check_author, check_group_access};
+use super::action::{Action, CallId, Note, Starts, Ticket};
 use super::context::Context;
+use super::definition::{INTEREST_BYTES_MAX, define, definition, of_options};
 use super::deliveries::start_positions;
-use super::request::{Change, INTEREST_BYTES_MAX, Kind, check_author, check_group_access, define, of_options};
+use super::host::Step;
+use super::request::{Change, Kind};
 use super::room::{check_backlog_max, check_share};
 use super::running::Running;
-use super::seats::definition;
 use super::source::Source;
 use super::store::Batch;
 use crate::group::{Group, Seek};
@@ -28,15 +28,6 @@ use crate::options::{Options, Start};
 
 /// A change fails when it takes longer.
 const TIMEOUT: Duration = Duration::from_secs(15);
-
-/// The oldest messages of the cluster.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Starts {
-    /// The first offset of each vbucket at its leader.
-    pub offsets: BTreeMap<VBucketId, Offset>,
-    /// When the oldest message of any node was stored, in Unix nanoseconds.
-    pub oldest_stored_at: Option<i64>,
-}
 
 /// The changes of a running group that wait for their response, each with its deadline.
 #[derive(Default)]

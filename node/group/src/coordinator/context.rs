@@ -9,8 +9,8 @@ use broky_proto::v1::ErrorCode;
 use broky_records::Writer;
 
 use super::action::{Action, Note, Ticket};
-use super::request::refusal;
-use super::{Host, Settings, Step};
+use super::host::{Host, Step};
+use super::settings::Settings;
 use crate::clock::Clock;
 use crate::group::Group;
 use crate::options::GroupName;
@@ -18,6 +18,8 @@ use crate::rounds::Demands;
 
 /// How often a group checks a condition of its node that no input announces.
 const POLL_PERIOD: Duration = Duration::from_millis(2);
+/// Error texts are cut at this length. They can quote long values from the request, and must fit into an HTTP/2 header.
+const REASON_BYTES_MAX: usize = 2_000;
 
 /// Identifies one run of a group.
 pub(super) struct Site {
@@ -88,4 +90,9 @@ impl Context<'_> {
         self.host.change_demands(&mut |demands| result = change(demands, self.site));
         result
     }
+}
+
+pub(super) fn refusal(code: ErrorCode, group: &GroupName, mut reason: String) -> Refusal {
+    reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+    Refusal::new(code, format!("group {group}: {reason}"))
 }

@@ -11,11 +11,11 @@
 use std::time::Duration;
 
 use broky_proto::error::Refusal;
-use broky_proto::id::{Offset, VBucketId};
+use broky_proto::id::VBucketId;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::ErrorCode;
 
-use super::action::{Action, CallId};
+use super::action::{Action, CallId, Ends};
 use super::context::Context;
 use super::jobs_request::{JobsAsked, Task};
 use super::request::{Asked, Change, Kind};
@@ -23,11 +23,16 @@ use super::running::Running;
 use crate::group::Group;
 use crate::limit::Stop;
 
-/// For some vbuckets: the offset below which all acknowledged messages lie.
-pub type Ends = Vec<(VBucketId, Offset)>;
-
 /// The call fails when the group has not reached the ends after this time.
 const CATCH_UP_MAX: Duration = Duration::from_secs(4);
+
+/// A call that the coordinator has not served yet.
+pub(super) struct Waiting {
+    pub(super) call: CallId,
+    pub(super) since: Timestamp,
+    pub(super) asked: Asked,
+    pub(super) currency: Currency,
+}
 
 /// How far a waiting call is from seeing all acknowledged messages.
 pub(super) enum Currency {

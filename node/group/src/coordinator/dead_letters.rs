@@ -18,9 +18,9 @@ use broky_records::{Action, Backoff, Route, check_committed};
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::Step;
 use super::action::Ticket;
 use super::context::Context;
+use super::host::Step;
 use super::store::{Batch, backoff};
 use crate::group::Group;
 use crate::outbox::{DeadLetter, DeadReason};

@@ -8,41 +8,19 @@ use broky_proto::system::ROSTER;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{ConsumeResponse, ErrorCode, PushResponse};
 use broky_records::{Loader, Writer};
-use serde::{Deserialize, Serialize};
 
-use super::action::{Action, CallId, Ticket};
+use super::action::{Action, CallId, Deletion, Ticket};
 use super::context::{Context, Site};
-use super::records::{Records, records_of, removal_of};
+use super::host::{Host, Step};
+use super::partition::{records_of, removal_of};
+use super::records::Records;
 use super::running::Running;
-use super::slot::Slot;
 use super::store::{Batch, backoff};
-use super::{Coordinator, Host, Step};
 use crate::group::Group;
-use crate::options::GroupName;
 
 /// The timeout for each of the two waits before a group is deleted. The coordinator waits until the group's latest state is
 /// committed, and then until it can read that state. The timeout is short, because members cannot join in the meantime.
 const WAIT_MAX: Duration = Duration::from_millis(500);
-
-/// The result of a request to delete a group.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-#[serde(rename_all = "snake_case")]
-pub enum Deletion {
-    /// The group is deleted.
-    Deleted,
-    /// There is no group of this name.
-    Unknown,
-    /// The group has members.
-    InUse {
-        /// The names of the members.
-        members: Vec<String>,
-    },
-    /// The group is not deleted. A retry can succeed.
-    Failed {
-        /// The cause, as a text for operators.
-        reason: String,
-    },
-}
 
 /// The cause of a deletion.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -116,26 +94,6 @@ impl Asker {
     }
 }
 
-impl Coordinator {
-    pub(super) fn begin_deletion(
-        &mut self,
-        host: &mut dyn Host,
-        name: &GroupName,
-        asker: Asker,
-        out: &mut Vec<Action>,
-    ) -> Result<CallId, Deletion> {
-        if let Some(key) = self.by_name.get(name).copied() {
-            let call = self.input(host, key, out, |slot, cx| slot.delete(cx, asker));
-            return call.unwrap_or_else(|| unreachable!("group {name} has a slot"));
-        }
-        let site = self.site_of(host.shard(), name).map_err(Deletion::failed)?;
-        let call = CallId(site.last_id);
-        let removal = Removal { may_start: !self.is_full(), ..Removal::new(host, &site, call, asker) };
-        self.insert(Slot::removing(removal, site));
-        Ok(call)
-    }
-}
-
 impl Deleting {
     pub(super) fn new(now: Timestamp, call: CallId, asker: Asker, group: &Group) -> Self {
         let until = now.plus(WAIT_MAX);
@@ -172,6 +130,11 @@ impl Deleting {
 }
 
 impl Removal {
+    /// The removal of a group that does not run. `may_start` says whether the coordinator has room to start it.
+    pub(super) fn of_stored(host: &dyn Host, site: &Site, call: CallId, asker: Asker, may_start: bool) -> Self {
+        Self { may_start, ..Self::new(host, site, call, asker) }
+    }
+
     fn new(host: &dyn Host, site: &Site, call: CallId, asker: Asker) -> Self {
         let loader = Loader::new(host.shard(), site.vbucket);
         let until = host.clock().now.plus(WAIT_MAX);

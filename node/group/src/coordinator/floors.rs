@@ -9,11 +9,12 @@ use broky_proto::id::{Offset, VBucketId};
 use broky_proto::planted::Bug;
 use broky_records::ShardView;
 
+use super::Coordinator;
 use super::action::Action;
+use super::host::Host;
+use super::partition::{StoredRoster, led_rosters};
 use super::positions::stored_floors;
-use super::records::{StoredRoster, led_rosters};
 use super::slot::Slot;
-use super::{Coordinator, Host};
 use crate::options::{GroupName, WhenFull};
 use crate::record::Roster;
 use crate::rounds::{Grant, StoredGates};

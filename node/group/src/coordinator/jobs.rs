@@ -14,16 +14,16 @@ use broky_proto::v1::{
     ConsumeResponse, ErrorCode, Job, JobState, JobsResponse, MessagePlace, Receipt, ReceiptResult, SettleKind,
 };
 
-use super::Step;
+use super::access::check_group_access;
 use super::action::{Action, CallId, Ticket};
 use super::context::Context;
-use super::deliveries::encode_gap;
+use super::definition::{definition, of_options};
+use super::host::Step;
 use super::jobs_request::{Caller, JobsAsked, Scan, Task, Visit};
 use super::member::{check_takers, nack_of};
 use super::orders::{Cancellations, RECALL_WAIT};
 use super::receipt::Receipts;
-use super::request::{check_group_access, of_options};
-use super::seats::definition;
+use super::response::encode_gap;
 use super::source::cursors_of;
 use super::store::Batch;
 use super::trail::Trail;

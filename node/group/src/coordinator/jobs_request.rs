@@ -7,13 +7,14 @@ use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::job::{CRON_JOBS_MAX, NAME_BYTES_MAX, NEW_JOBS_MAX};
 use broky_proto::limits::{self, JOBS_MAX, TAKE_WAIT_MS_MAX};
-use broky_proto::v1::{Cursor, ErrorCode, JobState, JobsAction, JobsRequest, Receipt, Rights, SettleKind};
+use broky_proto::v1::{
+    Cursor, ErrorCode, JobState, JobsAction, JobsRequest, MessagePlace, NewJob, Receipt, Rights, SettleKind,
+};
 
-use super::Host;
-use super::member::place;
-use super::orders::{Kind, Order};
+use super::context::refusal;
+use super::definition::stated;
+use super::host::Host;
 use super::receipt::Receipts;
-use super::request::{refusal, stated};
 use crate::members::{Lease, MemberId};
 use crate::options::{GroupName, Stated};
 
@@ -52,6 +53,21 @@ pub(super) struct Caller {
     pub(super) name: String,
     /// 0 without an identity.
     pub(super) sequence: u64,
+}
+
+/// A request that changes the enqueued jobs.
+pub(super) struct Order {
+    pub(super) kind: Kind,
+    /// 0 for a request whose retry is not safe.
+    pub(super) caller: u64,
+    /// The id that an earlier attempt may have had, or 0.
+    pub(super) other_caller: u64,
+    pub(super) sequence: u64,
+}
+
+pub(super) enum Kind {
+    Enqueue(Vec<NewJob>),
+    Cancel(String),
 }
 
 /// A pass over the jobs, which can take several turns.
@@ -186,4 +202,9 @@ fn settlement(receipt: Receipt, receipts: Receipts) -> Result<(Lease, Receipt), 
     let foreign =
         || format!("nothing is settled, because this is no receipt of this group and cluster: {:?}", receipt.receipt);
     Ok((receipts.read(&receipt.receipt).ok_or_else(foreign)?, receipt))
+}
+
+/// No cluster has the vbucket `u16::MAX`, so the group ignores a larger number, as it does for any unknown message.
+pub(super) fn place(place: &MessagePlace) -> (VBucketId, Offset) {
+    (VBucketId(u16::try_from(place.vbucket).unwrap_or(u16::MAX)), Offset(place.offset))
 }

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use broky_proto::time::Timestamp;
 
+use super::Coordinator;
 use super::action::Action;
 use super::delete::Asker;
-use super::records::led_rosters;
+use super::host::Host;
+use super::partition::led_rosters;
 use super::slot::Slot;
-use super::{Coordinator, Host};
 use crate::clock::Clock;
 use crate::options::GroupName;
 

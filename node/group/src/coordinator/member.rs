@@ -12,11 +12,14 @@ use broky_proto::v1::{
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::Step;
+use super::access::check_group_access;
 use super::action::{Action, CallId};
 use super::context::Context;
-use super::request::{Joining, Weighed, check_group_access, of_join, of_options};
-use super::seats::{Seats, definition};
+use super::definition::{definition, of_options};
+use super::host::Step;
+use super::jobs_request::place;
+use super::request::{Joining, Weighed, of_join};
+use super::seats::Seats;
 use super::store::Batch;
 use crate::group::Group;
 use crate::jobs::Nack;
@@ -219,11 +222,6 @@ pub(super) fn nack_of(kind: SettleKind, delay_ms: u32) -> Option<Nack> {
         SettleKind::Postpone => Some(Nack::Postpone(delay())),
         SettleKind::DeadLetter => Some(Nack::DeadLetter),
     }
-}
-
-/// No cluster has the vbucket `u16::MAX`, so the group ignores a larger number, as it does for any unknown message.
-pub(super) fn place(place: &MessagePlace) -> (VBucketId, Offset) {
-    (VBucketId(u16::try_from(place.vbucket).unwrap_or(u16::MAX)), Offset(place.offset))
 }
 
 fn violation(cx: &Context<'_>, reason: impl Into<String>) -> Refusal {

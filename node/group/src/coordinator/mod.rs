@@ -12,12 +12,14 @@
 //! epoch changes, the coordinator ends the members' calls. The shard rejects the records of an old epoch.
 
 mod absences;
+mod access;
 mod action;
 mod admission;
 mod change;
 mod context;
 mod current;
 mod dead_letters;
+mod definition;
 mod delete;
 mod deliveries;
 mod floors;
@@ -27,6 +29,7 @@ mod jobs_request;
 mod keeper;
 mod member;
 mod orders;
+mod partition;
 mod pauses;
 mod positions;
 mod problems;
@@ -35,9 +38,11 @@ mod records;
 mod remains;
 mod report;
 mod request;
+mod response;
 mod room;
 mod running;
 mod seats;
+mod settings;
 mod slot;
 mod source;
 mod start;
@@ -45,72 +50,41 @@ mod store;
 mod trail;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use broky_proto::error::Refusal;
-use broky_proto::limits::MESSAGE_BYTES_MAX;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{ErrorCode, PushResponse};
 use broky_records::{Lead, ShardView};
 use bytes::Bytes;
 
 use self::action::SlotKey;
-pub use self::action::{Action, CallId, Note, Ticket};
+pub use self::action::{Action, CallId, Deletion, Ends, Note, Starts, Ticket};
 use self::admission::{Admission, Need};
-pub use self::change::Starts;
-use self::context::{Context, Site};
-pub use self::current::Ends;
-use self::delete::Asker;
-pub use self::delete::Deletion;
+use self::context::{Context, Site, refusal};
+pub use self::definition::group_name;
+use self::delete::{Asker, Removal};
 pub use self::floors::{GroupOffsets, stored_gates};
 pub use self::host::{Host, Patterns, Step};
 use self::keeper::Keeper;
 pub use self::member::farewell;
-pub use self::records::{has_stored_reader, stored_definitions, vbucket_of};
+pub use self::partition::{has_stored_reader, stored_definitions, vbucket_of};
 pub use self::remains::Remains;
 pub use self::report::{GroupReport, MemberReport};
-use self::request::{Asked, refusal};
-pub use self::request::{First, Weighed, group_name};
+use self::request::Asked;
+pub use self::request::{First, Weighed};
 use self::room::Heap;
 use self::running::Running;
+pub use self::settings::Settings;
 use self::slot::Slot;
 
 use crate::clock::Clock;
 use crate::group::EndedJobs;
-use crate::limit::{MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX};
 use crate::options::GroupName;
 
 /// One timeout fires at most this many timers, the oldest first. The heartbeats of many groups are due at the same time.
 const TIMERS_MAX: usize = 32;
 
-/// The limits of a coordinator's groups.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Settings {
-    /// After this time without members, a group counts as abandoned. It stays, and has a problem.
-    pub idle_max: Duration,
-    /// The limit of a backlog without the option `backlog_max`.
-    pub backlog_bytes_max: usize,
-    /// The most bytes that the members of a group hold. Responses are copies, which the node's budget does not count.
-    pub outstanding_bytes_max: usize,
-    /// When this many messages of a group are unsaved, the group saves them at once.
-    pub unsaved_messages_max: usize,
-    /// One push of records has at most this many bytes, unless it has only one record.
-    pub request_bytes_max: usize,
-    /// The largest message that a caller may enqueue.
-    pub message_bytes_max: usize,
-    /// The memory of a running group without positions and messages.
-    pub group_bytes: usize,
-    /// The most groups that run at the coordinator. The limit for records stops new groups earlier, so this one matters after a
-    /// failover.
-    pub groups_max: usize,
-    /// The most groups that read old messages at a time after they have opened their subscriptions. At least one.
-    pub catching_up_max: usize,
-    /// One turn loads, queues, expires, moves or frees about this many jobs of a group. At least 1. A higher number makes the
-    /// worker's other clients wait longer.
-    pub step_jobs: usize,
-}
-
-/// The groups that one worker coordinates. The module's documentation says how to drive it.
+/// The groups that one worker coordinates. `coordinator/mod.rs` says how to drive it.
 pub struct Coordinator {
     settings: Settings,
     slots: BTreeMap<SlotKey, Slot>,
@@ -129,26 +103,6 @@ pub struct Coordinator {
     ended: Vec<EndedJobs>,
     /// Why the coordinator takes no more calls. `None` until its node stops.
     stop: Option<Refusal>,
-}
-
-impl Settings {
-    /// The settings for a node with `memory_bytes`, of which each shard has `shard_bytes`.
-    #[must_use]
-    pub fn new(memory_bytes: usize, shard_bytes: usize, idle_max: Duration) -> Self {
-        let shards = memory_bytes / shard_bytes;
-        Self {
-            idle_max,
-            backlog_bytes_max: memory_bytes / 4,
-            outstanding_bytes_max: MESSAGE_BYTES_HELD_MAX.min(shard_bytes / 4),
-            unsaved_messages_max: MESSAGES_HELD_MAX,
-            request_bytes_max: 1 << 20,
-            message_bytes_max: MESSAGE_BYTES_MAX,
-            group_bytes: room::group_bytes(shards),
-            groups_max: room::groups_max(shards, shard_bytes),
-            catching_up_max: 256,
-            step_jobs: 256,
-        }
-    }
 }
 
 impl Coordinator {
@@ -335,6 +289,24 @@ impl Coordinator {
         );
         let groups = self.slots.values().filter_map(Slot::running).map(|running| &running.group);
         groups.filter(|group| group.jobs().len() <= messages_max).for_each(|group| group.check_invariants());
+    }
+
+    fn begin_deletion(
+        &mut self,
+        host: &mut dyn Host,
+        name: &GroupName,
+        asker: Asker,
+        out: &mut Vec<Action>,
+    ) -> Result<CallId, Deletion> {
+        if let Some(key) = self.by_name.get(name).copied() {
+            let call = self.input(host, key, out, |slot, cx| slot.delete(cx, asker));
+            return call.unwrap_or_else(|| unreachable!("group {name} has a slot"));
+        }
+        let site = self.site_of(host.shard(), name).map_err(Deletion::failed)?;
+        let call = CallId(site.last_id);
+        let removal = Removal::of_stored(host, &site, call, asker, !self.is_full());
+        self.insert(Slot::removing(removal, site));
+        Ok(call)
     }
 
     /// Passes an input to a slot, and makes its turn due. `None` when the slot has ended.

@@ -18,7 +18,9 @@ use prost::Message as _;
 
 use super::action::CallId;
 use super::context::Context;
+use super::jobs_request::{Kind, Order};
 use super::problems::why_full;
+use super::room::backlog_bytes_max;
 use super::trail::Trail;
 use crate::group::Group;
 use crate::handlers::enqueue::{Answer, Full};
@@ -36,21 +38,6 @@ const RESTORED_BYTES_MAX: usize = 2_048;
 const MEMO_BYTES: usize = 512;
 /// The memos of callers may take a quarter of a backlog, and at least this many bytes.
 const ANSWER_BYTES_MIN: usize = 64 << 10;
-
-/// A request that changes the enqueued jobs.
-pub(super) struct Order {
-    pub(super) kind: Kind,
-    /// 0 for a request whose retry is not safe.
-    pub(super) caller: u64,
-    /// The id that an earlier attempt may have had, or 0.
-    pub(super) other_caller: u64,
-    pub(super) sequence: u64,
-}
-
-pub(super) enum Kind {
-    Enqueue(Vec<NewJob>),
-    Cancel(String),
-}
 
 /// The cancellations that wait for a member's answer.
 #[derive(Default)]
@@ -242,7 +229,7 @@ fn enqueue(
     let shows_times = draft.due.is_some() && !draft.is_restored;
     let cost = draft.cost();
     let (outcome, offset) =
-        group.enqueue(draft).map_err(|Full| match super::room::backlog_bytes_max(cx.settings, group.options()) {
+        group.enqueue(draft).map_err(|Full| match backlog_bytes_max(cx.settings, group.options()) {
             limit if cost > limit => cx.refusal(
                 ErrorCode::MessageTooLarge,
                 format!("the job needs more than the {limit} bytes of the whole backlog; raise backlog_max"),

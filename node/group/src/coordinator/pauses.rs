@@ -14,9 +14,9 @@ use std::time::Duration;
 use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 
-use super::Step;
 use super::absences::Absences;
 use super::context::Context;
+use super::host::Step;
 use crate::clock::Pause;
 use crate::group::Group;
 

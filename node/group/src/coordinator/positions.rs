@@ -13,7 +13,7 @@ use broky_proto::id::{Offset, VBucketId};
 use broky_proto::system::{PROGRESS, PROGRESS_TABLE as TABLE};
 use broky_records::ShardView;
 
-use super::records::stored_record;
+use super::partition::stored_record;
 use crate::group::Group;
 use crate::options::GroupName;
 use crate::outbox::Outbox;

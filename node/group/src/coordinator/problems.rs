@@ -6,10 +6,10 @@ use std::time::Duration;
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
-use super::Settings;
 use super::action::Note;
 use super::context::Context;
 use super::room::backlog_bytes_max;
+use super::settings::Settings;
 use crate::group::Group;
 use crate::limit::Stop;
 use crate::options::WhenFull;

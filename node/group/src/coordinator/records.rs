@@ -23,15 +23,14 @@ use std::collections::BTreeMap;
 use broky_proto::error::Refusal;
 use broky_proto::id::{Epoch, Token, VBucketCount, VBucketId};
 use broky_proto::job::ENQUEUED;
-use broky_proto::system::{GROUP_RECORDS, GROUP_ROUND_HEADER, PROGRESS, PROGRESS_CLOCK, ROSTER, group_partition};
+use broky_proto::system::{GROUP_ROUND_HEADER, PROGRESS, PROGRESS_CLOCK, ROSTER};
 use broky_proto::v1::{ErrorCode, Message};
-use broky_records::{Partition, ShardView};
 use bytes::Bytes;
 
-use super::Patterns;
+use super::context::refusal;
 use super::deliveries::expires_at;
+use super::partition::partition_of;
 use super::positions::Positions;
-use super::request::refusal;
 use crate::clock::Clock;
 use crate::group::{Group, GroupLoad};
 use crate::options::{GroupName, Options};
@@ -41,12 +40,6 @@ use crate::record::{BacklogRecord, Progress, Roster, StoredClock};
 
 /// Releases up to 0.7.0 have left this record when they ended an idle group with messages.
 pub(super) const ENDED: &str = "ended";
-
-/// The record that proves the existence of a group.
-pub(super) struct StoredRoster {
-    pub(super) group: GroupName,
-    pub(super) payload: Bytes,
-}
 
 /// The stored state of a group.
 pub(super) struct Records {
@@ -62,23 +55,6 @@ pub(super) struct Resumption {
     pub(super) load: GroupLoad,
     positions: Positions,
     clock: StoredClock,
-}
-
-pub(super) fn partition_of(group: &GroupName) -> Partition {
-    Partition::new(group_partition(group.as_str()))
-}
-
-/// The vbucket with the records of a group.
-#[must_use]
-pub fn vbucket_of(group: &GroupName, vbuckets: VBucketCount) -> VBucketId {
-    partition_of(group).vbucket(vbuckets)
-}
-
-/// The messages that remove the records with these names. The roster goes first, because a group without it does not exist.
-pub(super) fn removal_of(group: &GroupName, names: &[String]) -> Vec<Message> {
-    let mut partition = partition_of(group);
-    let (roster, others): (Vec<_>, Vec<_>) = names.iter().partition(|name| *name == ROSTER);
-    roster.into_iter().chain(others).map(|name| partition.record(name, Bytes::new())).collect()
 }
 
 /// Removes the records from `out`, and returns the messages that store them and the records `positions`, in the order of
@@ -102,7 +78,7 @@ pub(super) fn take_records(group: &GroupName, positions: Vec<BacklogRecord>, out
 }
 
 impl Records {
-    /// Decodes the result of [`records_of`]. `None` when there is no roster: the group is new.
+    /// Decodes the result of [`records_of`](super::partition::records_of). `None` when there is no roster: the group is new.
     pub(super) fn decode(
         group: &GroupName,
         vbuckets: VBucketCount,
@@ -163,57 +139,6 @@ fn read_vbuckets(options: &Options, vbuckets: VBucketCount) -> Vec<VBucketId> {
         return vbuckets.iter().collect();
     }
     options.key_partitions().iter().map(|partition| vbuckets.vbucket_of(Token::of(partition, &[]))).collect()
-}
-
-/// All records of a group. The payloads are slices of the node's retained values.
-pub(super) fn records_of(shard: &dyn ShardView, group: &GroupName) -> Vec<BacklogRecord> {
-    let record = |(name, payload): (&[u8], Bytes)| {
-        Some(BacklogRecord { name: std::str::from_utf8(name).ok()?.to_owned(), payload })
-    };
-    partition_of(group).read_all(shard).filter_map(record).collect()
-}
-
-/// The committed record with this name.
-pub(super) fn stored_record(shard: &dyn ShardView, group: &GroupName, name: String) -> Option<BacklogRecord> {
-    let payload = partition_of(group).read(shard, &name)?;
-    Some(BacklogRecord { name, payload })
-}
-
-/// The rosters in the vbuckets that a shard leads.
-pub(super) fn led_rosters(shard: &dyn ShardView) -> Vec<StoredRoster> {
-    let led = shard.vbuckets().iter().filter(|vbucket| shard.lead(*vbucket).is_some());
-    led.flat_map(|vbucket| rosters(shard, vbucket)).collect()
-}
-
-/// The groups whose records a shard holds, each with the vbucket of its records, and its options.
-#[must_use]
-pub fn stored_definitions(shard: &dyn ShardView) -> Vec<(GroupName, VBucketId, Options)> {
-    let definitions = |vbucket| {
-        rosters(shard, vbucket)
-            .filter_map(move |it| Some((it.group, vbucket, Roster::decode(&it.payload).ok()?.options)))
-    };
-    shard.vbuckets().iter().flat_map(definitions).collect()
-}
-
-/// Whether a group whose records a shard holds reads the messages with this key and key_partition. The group need not run.
-#[must_use]
-pub fn has_stored_reader(shard: &dyn ShardView, rules: &dyn Patterns, key: &[u8], key_partition: &[u8]) -> bool {
-    let partition = if key_partition.is_empty() { key } else { key_partition };
-    stored_definitions(shard).iter().any(|(.., options)| {
-        let partitions = options.key_partitions();
-        options.patterns().iter().any(|pattern| rules.matches(pattern, key))
-            && (partitions.is_empty() || partitions.iter().any(|it| it == partition))
-    })
-}
-
-fn rosters(shard: &dyn ShardView, vbucket: VBucketId) -> impl Iterator<Item = StoredRoster> {
-    shard.values(vbucket, GROUP_RECORDS.as_bytes()).filter_map(|value| {
-        value.name().filter(|name| *name == ROSTER.as_bytes())?;
-        let group =
-            GroupName::new(std::str::from_utf8(value.key_partition.strip_prefix(GROUP_RECORDS.as_bytes())?).ok()?)
-                .ok()?;
-        value.payload().map(|payload| StoredRoster { group, payload })
-    })
 }
 
 #[cfg(test)]

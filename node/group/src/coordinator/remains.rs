@@ -8,12 +8,13 @@ use broky_proto::id::{Epoch, Offset, Token, VBucketCount, VBucketId};
 use broky_proto::system::{ROSTER, group_partition};
 use broky_proto::v1::{ErrorCode, GroupDefinition, Job};
 use broky_proto::wire::{Fields, Terms, stored_messages};
+use broky_records::ShardView;
 use bytes::Bytes;
 
-use super::ShardView;
-use super::records::{Records, partition_of};
-use super::request::refusal;
-use super::seats::definition;
+use super::context::refusal;
+use super::definition::definition;
+use super::partition::partition_of;
+use super::records::Records;
 use crate::clock::Clock;
 use crate::group::Group;
 use crate::jobs::Incoming;

@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use broky_records::ShardView;
 use serde::{Deserialize, Serialize};
 
+use super::Coordinator;
 use super::action::Ticket;
+use super::partition::{StoredRoster, led_rosters, records_of};
 use super::problems::is_rejecting;
-use super::records::{Records, StoredRoster, led_rosters, records_of};
+use super::records::Records;
 use super::running::Running;
 use super::slot::Slot;
-use super::{Coordinator, ShardView};
 use crate::members::{ANONYMOUS, MemberStatus};
 use crate::options::Options;
 use crate::record::Roster;

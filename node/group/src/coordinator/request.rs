@@ -1,33 +1,25 @@
-//! Validates the first request of a call, which is a join or a change, and the definition of a group.
+//! Validates the first request of a call: a join, a change, or a request for jobs.
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, Token, VBucketId};
 use broky_proto::job::ENQUEUED;
-use broky_proto::limits::{KEY_PARTITIONS_MAX, NAME_BYTES_MAX, PATTERNS_MAX};
-use broky_proto::system::GROUP_RECORDS;
-use broky_proto::time::Timestamp;
+use broky_proto::limits::NAME_BYTES_MAX;
 use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::{self, ConsumeRequest, ErrorCode, GroupAction, GroupChange, JobsRequest, Rights};
 use broky_proto::wire::Shape;
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::action::CallId;
-use super::context::Context;
-use super::current::Currency;
+use super::access::check_author;
+use super::context::{Context, refusal};
+use super::definition::{define, group_name, of_options, stated};
+use super::host::Host;
 use super::jobs_request::JobsAsked;
 use super::room::{check_backlog_max, check_share};
 use super::store::Batch;
-use super::{Host, Patterns};
-use crate::group::Group;
 use crate::members::{Held, Join, JoinError, MemberId, WEIGHT_MAX};
-use crate::options::{GroupName, NameError, OptionError, Options, Stated, WhenFull};
+use crate::options::{GroupName, Options, Stated};
 
-/// The limit for the total size of a group's patterns and key_partitions. It is low, because the group stores them
-/// again whenever a member joins or leaves.
-pub(super) const INTEREST_BYTES_MAX: usize = 64 << 10;
-/// Error texts are cut at this length. They can quote long values from the request, and must fit into an HTTP/2 header.
-const REASON_BYTES_MAX: usize = 2_000;
 /// The time of a seek may be this far in the future, because clocks differ: one second.
 const CLOCK_TOLERANCE_NS: i64 = 1_000_000_000;
 
@@ -47,14 +39,6 @@ pub(super) enum Asked {
     Join(Joining),
     Change(Change),
     Jobs(JobsAsked),
-}
-
-/// A call that the coordinator has not served yet.
-pub(super) struct Waiting {
-    pub(super) call: CallId,
-    pub(super) since: Timestamp,
-    pub(super) asked: Asked,
-    pub(super) currency: Currency,
 }
 
 /// A valid change of a group.
@@ -250,86 +234,6 @@ impl Joining {
     }
 }
 
-/// Validates the options and patterns that a request states.
-pub(super) fn stated<'a>(
-    group: &GroupName,
-    rules: &dyn Patterns,
-    options: impl IntoIterator<Item = (&'a String, &'a String)>,
-    patterns: &[Bytes],
-    key_partitions: &[Bytes],
-) -> Result<Stated, Refusal> {
-    let values = options.into_iter().map(|(name, value)| (name.as_str(), value.as_str()));
-    let options = Stated::parse(values).map_err(|error| of_options(group, &error))?;
-    if patterns.is_empty() && key_partitions.is_empty() {
-        return Ok(options);
-    }
-    let (patterns, key_partitions) = interest(group, rules, patterns, key_partitions)?;
-    Ok(options.reading(patterns, key_partitions))
-}
-
-/// The options of a group that has had the options `base`, after the stated ones have replaced theirs.
-///
-/// # Errors
-/// The options contradict one another, or lack patterns.
-pub(super) fn define(cx: &Context<'_>, base: &Options, stated: &Stated) -> Result<Options, Refusal> {
-    let group = &cx.site.name;
-    let options = base.with(stated).map_err(|error| of_options(group, &error))?;
-    if options.patterns().is_empty() {
-        let reason = "the group does not exist, and a new group needs at least one pattern".to_owned();
-        return Err(refusal(ErrorCode::BadPattern, group, reason));
-    }
-    check_dead_letter_key(cx, options.dead_letter_key(), options.patterns())?;
-    Ok(options)
-}
-
-/// Checks that a user with these rights may read a group with these options, and may push its dead letters.
-pub(super) fn check_access(cx: &Context<'_>, rights: Option<&Rights>, options: &Options) -> Result<(), Refusal> {
-    let Some(rights) = rights else { return Ok(()) };
-    let checked = cx.host.patterns().check_rights(rights, options.patterns(), options.dead_letter_key());
-    checked.map_err(|reason| cx.refusal(ErrorCode::Denied, reason))
-}
-
-/// Like [`check_access`], for a group that exists. The user also needs the group's earlier patterns, until their jobs are gone.
-pub(super) fn check_group_access(cx: &Context<'_>, rights: Option<&Rights>, group: &mut Group) -> Result<(), Refusal> {
-    check_access(cx, rights, group.options())?;
-    let Some(rights) = rights.filter(|_| !group.options().earlier_patterns.is_empty()) else { return Ok(()) };
-    let rules = cx.host.patterns();
-    if rules.check_rights(rights, &group.options().earlier_patterns, "").is_err() {
-        group.forget_patterns(|pattern, key| rules.matches(pattern, key));
-    }
-    rules.check_rights(rights, &group.options().earlier_patterns, "").map_err(|reason| {
-        cx.refusal(ErrorCode::Denied, format!("{reason}; the group may still have jobs of that earlier pattern"))
-    })
-}
-
-/// Checks that a user with these rights may define a group with these options. A group with `reject` can stop the
-/// producers of its keys, so only a user that may push to them can define it.
-pub(super) fn check_author(cx: &Context<'_>, rights: Option<&Rights>, options: &Options) -> Result<(), Refusal> {
-    check_access(cx, rights, options)?;
-    let Some(Rights { push, .. }) = rights.filter(|_| options.when_full() == WhenFull::Reject) else { return Ok(()) };
-    let as_reader = Rights { subscribe: push.clone(), push: Vec::new() };
-    cx.host.patterns().check_rights(&as_reader, options.patterns(), "").map_err(|_| {
-        let reason = "`when_full` = `reject`, the default, can stop producers, so it needs the permission to push to the \
-                      group's patterns; let a user with that permission create or update the group, or state \
-                      `when_full` = `drop_oldest`";
-        cx.refusal(ErrorCode::Denied, reason)
-    })
-}
-
-/// Parses the name of a consumer group.
-///
-/// # Errors
-/// When the name has a wrong length or a forbidden character.
-pub fn group_name(name: &str) -> Result<GroupName, Refusal> {
-    GroupName::new(name).map_err(|error| {
-        let code = match error {
-            NameError::Length(_) => ErrorCode::LimitExceeded,
-            NameError::Character(_) => ErrorCode::Malformed,
-        };
-        Refusal::new(code, error.to_string())
-    })
-}
-
 /// Converts the error of a failed join to the refusal that the member receives.
 pub(super) fn of_join(group: &GroupName, error: &JoinError) -> Refusal {
     let code = match error {
@@ -339,70 +243,6 @@ pub(super) fn of_join(group: &GroupName, error: &JoinError) -> Refusal {
         JoinError::Full => ErrorCode::LimitExceeded,
     };
     refusal(code, group, error.to_string())
-}
-
-pub(super) fn of_options(group: &GroupName, error: &OptionError) -> Refusal {
-    let code = match error {
-        OptionError::Unknown(_) | OptionError::Value { .. } => ErrorCode::Malformed,
-        OptionError::Differs { .. } => ErrorCode::GroupMismatch,
-    };
-    refusal(code, group, error.to_string())
-}
-
-pub(super) fn refusal(code: ErrorCode, group: &GroupName, mut reason: String) -> Refusal {
-    reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
-    Refusal::new(code, format!("group {group}: {reason}"))
-}
-
-/// Validates a group's patterns and key_partitions, and returns them in canonical form. So the lists of two members can
-/// be compared byte for byte, even if the members gave them in a different order.
-fn interest(
-    group: &GroupName,
-    rules: &dyn Patterns,
-    patterns: &[Bytes],
-    key_partitions: &[Bytes],
-) -> Result<(Vec<Bytes>, Vec<Bytes>), Refusal> {
-    let refuse = |code, reason: String| Err(refusal(code, group, reason));
-    if patterns.is_empty() {
-        return refuse(ErrorCode::BadPattern, "a group needs at least one pattern".to_owned());
-    }
-    let bytes: usize = patterns.iter().chain(key_partitions).map(Bytes::len).sum();
-    let limits = [
-        ("patterns", patterns.len(), PATTERNS_MAX),
-        ("key_partitions", key_partitions.len(), KEY_PARTITIONS_MAX),
-        ("bytes of patterns and key_partitions", bytes, INTEREST_BYTES_MAX),
-    ];
-    if let Some((noun, count, max)) = limits.into_iter().find(|(_, count, max)| count > max) {
-        return refuse(ErrorCode::LimitExceeded, format!("{count} {noun}; the limit is {max}"));
-    }
-    let (patterns, key_partitions) = rules.canonical(patterns, key_partitions)?;
-    if let Some(pattern) = patterns.iter().find(|pattern| rules.may_match_below(pattern, GROUP_RECORDS.as_bytes())) {
-        let text = String::from_utf8_lossy(pattern);
-        let reason = format!("pattern {text:?} matches the records of groups, and reading a record causes the next");
-        return refuse(ErrorCode::BadPattern, reason);
-    }
-    Ok((patterns, key_partitions))
-}
-
-/// Rejects a dead letter key that matches the group's own patterns: the group would read its dead letters again for
-/// ever. Also rejects the keys under which groups store their state ([`GROUP_RECORDS`]).
-fn check_dead_letter_key(cx: &Context<'_>, key: &str, patterns: &[Bytes]) -> Result<(), Refusal> {
-    let group = &cx.site.name;
-    if key.starts_with(GROUP_RECORDS) {
-        let reason =
-            format!("group option `dead_letter_key` cannot begin with {GROUP_RECORDS:?}: these keys are reserved");
-        return Err(refusal(ErrorCode::Malformed, group, reason));
-    }
-    let matches = |pattern: &&Bytes| cx.host.patterns().matches(pattern, key.as_bytes());
-    match patterns.iter().find(matches).filter(|_| !key.is_empty()) {
-        None => Ok(()),
-        Some(pattern) => {
-            let text = String::from_utf8_lossy(pattern);
-            let reason =
-                format!("group option `dead_letter_key` is {key:?}, which the group's pattern {text:?} matches");
-            Err(refusal(ErrorCode::Malformed, group, reason))
-        }
-    }
 }
 
 fn held_message(held: &v1::HeldMessage, vbuckets: u16) -> Option<Held> {

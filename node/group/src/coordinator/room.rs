@@ -9,9 +9,9 @@ use broky_proto::time::Timestamp;
 use broky_proto::v1::ErrorCode;
 use broky_records::Action::CountHeap;
 
-use super::Settings;
 use super::action::Action;
 use super::context::Context;
+use super::settings::Settings;
 use crate::group::Group;
 use crate::limit::{Room, with_margin};
 use crate::options::{BACKLOG_BYTES_MIN, Options, WhenFull};
@@ -23,11 +23,6 @@ const STEP_BYTES: usize = 16 << 10;
 const UNASKED_BYTES_MAX: usize = 4 << 20;
 /// The memory of the lists and tables that a group needs from its first message on.
 const WORK_BYTES: usize = 4 << 10;
-/// The memory of a running group without positions and messages, and that of its subscription at each shard.
-const GROUP_BYTES: usize = 4 << 10;
-const PART_BYTES: usize = 1 << 10;
-/// The usual memory of the positions of an idle group.
-const POSITIONS_BYTES: usize = 3 << 10;
 /// A running group counts in its user's share with this much besides its backlog.
 const CLAIM_BYTES_MIN: usize = 8 << 10;
 /// The share learns of a backlog's size in steps of this size.
@@ -84,16 +79,6 @@ impl Heap {
 pub(super) fn heap_bytes(settings: &Settings, group: &Group) -> usize {
     let work = if group.jobs().is_empty() { 0 } else { WORK_BYTES };
     settings.group_bytes + group.position_bytes() + work + group.heap_bytes()
-}
-
-/// The memory of a running group without positions and messages, at a node with this many shards.
-pub(super) fn group_bytes(shards: usize) -> usize {
-    GROUP_BYTES + shards * PART_BYTES
-}
-
-/// How many idle groups fill half of a shard's memory.
-pub(super) fn groups_max(shards: usize, shard_bytes: usize) -> usize {
-    shard_bytes / 2 / (group_bytes(shards) + POSITIONS_BYTES)
 }
 
 /// The limit of a group's backlog while the nodes have room.

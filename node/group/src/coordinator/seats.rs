@@ -6,13 +6,14 @@ use std::time::Duration;
 use broky_proto::error::Refusal;
 use broky_proto::frame;
 use broky_proto::time::Timestamp;
-use broky_proto::v1::{ConsumeResponse, ErrorCode, GroupDefinition, Heartbeat, Rights};
+use broky_proto::v1::{ConsumeResponse, ErrorCode, Heartbeat, Rights};
 
-use super::Step;
+use super::access::check_access;
 use super::action::{Action, CallId};
 use super::context::Context;
-use super::deliveries::Response;
-use super::request::check_access;
+use super::definition::definition;
+use super::host::Step;
+use super::response::Response;
 use super::store::Batch;
 use crate::clock::Pause;
 use crate::group::Group;
@@ -41,17 +42,6 @@ struct Seat {
     rights: Option<Rights>,
     /// The messages and gaps for the next response to the member.
     next: Response,
-}
-
-/// A group's definition, as clients receive it.
-pub(super) fn definition(group: &Group) -> GroupDefinition {
-    let options = group.options();
-    GroupDefinition {
-        patterns: options.patterns().to_vec(),
-        key_partitions: options.key_partitions().to_vec(),
-        options: options.short_values().map(|(name, value)| (name.to_owned(), value)).collect(),
-        seeks: group.timeline().seeks,
-    }
 }
 
 impl Seats {

@@ -6,17 +6,21 @@
 use broky_proto::error::Refusal;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{ErrorCode, PushResponse};
+use broky_records::ShardView;
 use bytes::Bytes;
 
-use super::action::{Action, CallId, Ticket};
-use super::change::{Changes, Starts};
+use super::access::check_group_access;
+use super::action::{Action, CallId, Deletion, Ends, Starts, Ticket};
+use super::change::Changes;
 use super::context::{Context, Site};
-use super::current::{Currency, Ends};
-use super::delete::{Asker, Deleting, Deletion, Removal};
-use super::request::{Asked, Kind, Waiting, check_group_access};
+use super::current::{Currency, Waiting};
+use super::delete::{Asker, Deleting, Removal};
+use super::host::Host;
+use super::request::{Asked, Kind};
 use super::running::Running;
+use super::settings::Settings;
 use super::start::{Creation, Loading, START_TIMEOUT, Started};
-use super::{Host, Settings, ShardView, member, room};
+use super::{member, room};
 use crate::group::EndedJobs;
 
 pub(super) struct Slot {

@@ -11,11 +11,12 @@ use bytes::Bytes;
 
 use super::action::{Action, Note, Ticket};
 use super::context::{Context, Site};
+use super::current::Waiting;
+use super::host::{Host, Step};
+use super::partition::{records_of, removal_of};
 use super::positions::Positions;
-use super::records::{ENDED, Records, Resumption, records_of, removal_of};
-use super::request::Waiting;
+use super::records::{ENDED, Records, Resumption};
 use super::running::Running;
-use super::{Host, Step};
 use crate::group::{EndedJobs, Group};
 use crate::options::{Options, Start};
 use crate::record::BacklogRecord;

@@ -10,8 +10,9 @@ use broky_records::{Backoff, Writer};
 
 use super::action::Ticket;
 use super::context::Context;
+use super::partition::stored_record;
 use super::positions::Positions;
-use super::records::{stored_record, take_records};
+use super::records::take_records;
 use crate::group::Group;
 use crate::outbox::Outbox;
 
