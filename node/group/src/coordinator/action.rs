@@ -9,14 +9,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::options::GroupName;
 
-/// Identifies one run of a group at a coordinator. A key is never reused, so a late answer reaches no other run.
+/// Identifies an instance of a group at a coordinator. A key is never reused, so a late answer reaches no other instance.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub(super) struct SlotKey(pub(super) u64);
+pub(super) struct InstanceKey(pub(super) u64);
 
-/// Identifies a call, a subscription or a push, and the slot that it belongs to.
+/// Identifies a call, a subscription or a push, and the instance that it belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Ticket {
-    pub(super) slot: SlotKey,
+    pub(super) instance: InstanceKey,
     pub(super) serial: u64,
 }
 

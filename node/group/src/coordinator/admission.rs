@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::action::SlotKey;
+use super::action::InstanceKey;
 
 /// The state of a group's subscription, as far as permits are concerned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,10 +24,10 @@ pub(super) struct Admission {
     /// This many groups catch up at a time.
     batch_max: usize,
     /// The groups that wait, by their ticket. The flag is true for a group without members.
-    queue: BTreeSet<(bool, u64, SlotKey)>,
-    tickets: BTreeMap<SlotKey, u64>,
+    queue: BTreeSet<(bool, u64, InstanceKey)>,
+    tickets: BTreeMap<InstanceKey, u64>,
     last_ticket: u64,
-    catching_up: BTreeSet<SlotKey>,
+    catching_up: BTreeSet<InstanceKey>,
     /// Whether groups were left in the queue after the latest batch.
     is_congested: bool,
 }
@@ -38,7 +38,7 @@ impl Admission {
         Self { batch_max, queue, tickets, last_ticket: 0, catching_up, is_congested: false }
     }
 
-    pub(super) fn note(&mut self, key: SlotKey, need: Need) {
+    pub(super) fn note(&mut self, key: InstanceKey, need: Need) {
         let ticket = self.tickets.remove(&key);
         if let Some(ticket) = ticket {
             self.queue.remove(&(false, ticket, key));
@@ -64,7 +64,7 @@ impl Admission {
     }
 
     /// The groups that get a permit now.
-    pub(super) fn take_batch(&mut self) -> Vec<SlotKey> {
+    pub(super) fn take_batch(&mut self) -> Vec<InstanceKey> {
         if !self.has_batch() {
             return Vec::new();
         }
@@ -84,31 +84,31 @@ mod tests {
     #[test]
     fn next_batch_waits_for_most_of_the_previous_one_and_begins_with_members() {
         let mut admission = Admission::new(256);
-        (0..1_000).for_each(|key| admission.note(SlotKey(key), Need::Permit { has_members: false }));
+        (0..1_000).for_each(|key| admission.note(InstanceKey(key), Need::Permit { has_members: false }));
         assert_eq!(admission.take_batch().len(), 256);
-        admission.note(SlotKey(999), Need::Permit { has_members: true });
-        (0..192).for_each(|key| admission.note(SlotKey(key), Need::None));
+        admission.note(InstanceKey(999), Need::Permit { has_members: true });
+        (0..192).for_each(|key| admission.note(InstanceKey(key), Need::None));
         assert_eq!(admission.take_batch(), []);
-        admission.note(SlotKey(192), Need::None);
+        admission.note(InstanceKey(192), Need::None);
         let batch = admission.take_batch();
-        assert_eq!((batch.len(), batch[0]), (193, SlotKey(999)));
+        assert_eq!((batch.len(), batch[0]), (193, InstanceKey(999)));
     }
 
     #[test]
     fn group_that_asks_again_comes_after_those_that_wait() {
         let (mut admission, need) = (Admission::new(1), Need::Permit { has_members: false });
-        (0..3).for_each(|key| admission.note(SlotKey(key), need));
-        for key in [0, 1, 2, 0].map(SlotKey) {
+        (0..3).for_each(|key| admission.note(InstanceKey(key), need));
+        for key in [0, 1, 2, 0].map(InstanceKey) {
             assert_eq!(admission.take_batch(), [key]);
             admission.note(key, need);
-            admission.note(SlotKey(2), need);
+            admission.note(InstanceKey(2), need);
         }
     }
 
     #[test]
     fn few_groups_never_wait_for_one_another() {
         let mut admission = Admission::new(256);
-        for key in (0..200).map(SlotKey) {
+        for key in (0..200).map(InstanceKey) {
             admission.note(key, Need::Permit { has_members: false });
             assert_eq!(admission.take_batch(), [key]);
         }

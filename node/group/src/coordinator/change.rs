@@ -18,10 +18,10 @@ use super::context::Context;
 use super::definition::{INTEREST_BYTES_MAX, define, definition, of_options};
 use super::deliveries::start_positions;
 use super::host::Step;
-use super::request::{Change, Kind};
+use super::request::{Change, ChangeKind};
 use super::room::{check_backlog_max, check_share};
 use super::running::Running;
-use super::source::Source;
+use super::source::LogReader;
 use super::store::Batch;
 use crate::group::{Group, Seek};
 use crate::options::{Options, Start};
@@ -35,7 +35,7 @@ pub(super) struct Changes(BTreeMap<CallId, (Timestamp, Awaited)>);
 
 enum Awaited {
     /// A seek waits for the first delivery of a subscription, which has its positions.
-    Positions { source: Source, keeps_from: Option<i64> },
+    Positions { reader: LogReader, keeps_from: Option<i64> },
     /// A seek into the past waits for the starts of the leaders' logs. This node does not know where a relayed vbucket starts.
     /// With a lower position, the group would drop saved messages that it cannot read again.
     Starts(Seek),
@@ -63,21 +63,21 @@ impl Changes {
     ) -> Result<(), Refusal> {
         check_group_access(cx, change.rights.as_ref(), &mut running.group)?;
         let awaited = match change.kind {
-            Kind::Create => {
+            ChangeKind::Create => {
                 running.group.options().check_same(&change.stated).map_err(|it| of_options(&cx.site.name, &it))?;
                 Awaited::commit_of(Batch::next_of(&running.group))
             }
-            Kind::Update => {
+            ChangeKind::Update => {
                 let options = updated(cx, running.group.options(), &change)?;
                 update(cx, running, options)?;
                 Awaited::Gates(Batch::next_of(&running.group))
             }
-            Kind::Delete => unreachable!("the slot deletes a group"),
-            Kind::Seek { keeps_from } => {
-                let mut source = Source::default();
+            ChangeKind::Delete => unreachable!("the instance deletes a group"),
+            ChangeKind::Seek { keeps_from } => {
+                let mut reader = LogReader::default();
                 let start = if keeps_from.is_some() { Start::Earliest } else { Start::Live };
-                source.open_at(cx, running.group.options(), start);
-                Awaited::Positions { source, keeps_from }
+                reader.open_at(cx, running.group.options(), start);
+                Awaited::Positions { reader, keeps_from }
             }
         };
         self.0.insert(call, (since.plus(TIMEOUT), awaited));
@@ -92,11 +92,11 @@ impl Changes {
         delivery: Result<Bytes, Refusal>,
     ) {
         let found = self.0.iter_mut().find_map(|(call, (_, awaited))| match awaited {
-            Awaited::Positions { source, keeps_from } if source.id() == Some(id) => Some((*call, *keeps_from, source)),
+            Awaited::Positions { reader, keeps_from } if reader.id() == Some(id) => Some((*call, *keeps_from, reader)),
             Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Gates(_) | Awaited::Commit { .. } => None,
         });
-        let Some((call, keeps_from, source)) = found else { return };
-        source.close(cx);
+        let Some((call, keeps_from, reader)) = found else { return };
+        reader.close(cx);
         let next = delivery.and_then(|first| start_positions(&first)).map(|positions| Seek { positions, keeps_from });
         let next = next.map(|target| match keeps_from {
             None => seek(cx, running, &target, None),
@@ -133,7 +133,7 @@ impl Changes {
         let group = &running.group;
         for (_, awaited) in self.0.values_mut() {
             if let Awaited::Gates(batch) = awaited
-                && running.share.has_gates(group)
+                && running.room.has_gates(group)
             {
                 *awaited = Awaited::commit_of(*batch);
             }
@@ -177,8 +177,8 @@ impl Changes {
 }
 
 fn fail(cx: &mut Context<'_>, call: CallId, awaited: Awaited, refusal: Refusal) {
-    if let Awaited::Positions { mut source, .. } = awaited {
-        source.close(cx);
+    if let Awaited::Positions { mut reader, .. } = awaited {
+        reader.close(cx);
     }
     cx.out.push(Action::End(call, Some(refusal)));
 }
@@ -211,7 +211,7 @@ fn update(cx: &mut Context<'_>, running: &mut Running, mut options: Options) -> 
     cx.observe(Step::Updated, &running.group);
     cx.note(Note::Updated);
     if has_new_patterns {
-        running.source.reopen(cx);
+        running.reader.reopen(cx);
     }
     running.jobs.dismiss_takers(cx, &mut running.group);
     running.seats.announce(cx, &mut running.group);
@@ -240,7 +240,7 @@ fn seek(cx: &mut Context<'_>, running: &mut Running, target: &Seek, oldest_in_lo
     let dropped = running.group.seek(target.clone());
     cx.observe(Step::Sought(target), &running.group);
     cx.note(Note::Sought);
-    running.source.reopen(cx);
+    running.reader.reopen(cx);
     let beyond = oldest.filter(|oldest| target.keeps_from.is_some_and(|from| 0 < from && from < *oldest));
     let mut notes = Vec::from_iter(beyond.map(|oldest| {
         let seconds = cx.clock.unix_ns.saturating_sub(oldest) / 1_000_000_000;

@@ -21,7 +21,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(2);
 /// Error texts are cut at this length. They can quote long values from the request, and must fit into an HTTP/2 header.
 const REASON_BYTES_MAX: usize = 2_000;
 
-/// Identifies one run of a group.
+/// Identifies an instance of a group.
 pub(super) struct Site {
     pub(super) name: GroupName,
     /// The vbucket with the group's records.

@@ -18,7 +18,7 @@ use broky_proto::v1::ErrorCode;
 use super::action::{Action, CallId, Ends};
 use super::context::Context;
 use super::jobs_request::{JobsAsked, Task};
-use super::request::{Asked, Change, Kind};
+use super::request::{Asked, Change, ChangeKind};
 use super::running::Running;
 use crate::group::Group;
 use crate::limit::Stop;
@@ -94,7 +94,7 @@ impl Currency {
                 }
                 if *cursors_at <= cx.now() {
                     *cursors_at = cx.next_poll().plus(waited / 2);
-                    running.source.ask_cursors(cx);
+                    running.reader.ask_cursors(cx);
                 }
             }
         }
@@ -113,7 +113,8 @@ fn can_miss_jobs(jobs: &JobsAsked, group: &Group) -> bool {
 
 fn has_new_patterns(change: &Change, group: &Group) -> bool {
     let before = group.options();
-    change.kind == Kind::Update && before.with(&change.stated).is_ok_and(|after| after.patterns() != before.patterns())
+    change.kind == ChangeKind::Update
+        && before.with(&change.stated).is_ok_and(|after| after.patterns() != before.patterns())
 }
 
 /// The vbuckets that can hold jobs of a task, and the vbucket with the group's records. An update has no task, and needs all.

@@ -115,7 +115,7 @@ impl Deleting {
         } else if group.timeline().idle_since == 0 || group.idle_for(self.until) < self.idle_for {
             Deletion::awaits_members()
         } else {
-            running.share.close_gates(cx);
+            running.room.close_gates(cx);
             cx.observe(Step::Ended, group);
             let removal = Removal::new(cx.host, cx.site, self.call, self.asker);
             return Some(Removal { jobs: group.stats().messages_held, ..removal });
@@ -151,7 +151,7 @@ impl Removal {
         }
     }
 
-    /// Returns the time of the next turn, or an error when the slot must end.
+    /// Returns the time of the next turn, or an error when the instance must end.
     pub(super) fn turn(&mut self, cx: &mut Context<'_>) -> Result<Timestamp, Refusal> {
         if !self.is_pushed() {
             if self.loader.is_ready(cx.host.shard()) {
@@ -166,7 +166,7 @@ impl Removal {
         Err(cx.refusal(ErrorCode::NotReady, "the group was deleted"))
     }
 
-    /// Reports the result when the slot ends.
+    /// Reports the result when the instance ends.
     pub(super) fn report(self, cx: &mut Context<'_>) {
         let result =
             self.result.unwrap_or_else(|| Deletion::failed("the records of the group cannot be read at present"));

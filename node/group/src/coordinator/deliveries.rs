@@ -22,7 +22,7 @@ use crate::progress::Set;
 const COPY_BYTES: usize = 1 << 10;
 
 /// A message in a delivery.
-struct Found {
+struct FoundMessage {
     vbucket: VBucketId,
     offset: Offset,
     token: Token,
@@ -35,7 +35,7 @@ struct Found {
 }
 
 /// The content of a delivery.
-pub(super) struct Taken {
+pub(super) struct DeliverySummary {
     /// The size of the messages, as a backlog counts it.
     pub(super) bytes: usize,
     /// The vbuckets with a cursor.
@@ -49,7 +49,11 @@ pub(super) struct Taken {
 /// # Errors
 /// The delivery is invalid, which is a bug of this node. Or the node has evicted messages that another one may have pinned: a new
 /// subscription asks that node.
-pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Bytes) -> Result<Taken, Refusal> {
+pub(super) fn take_delivery(
+    cx: &mut Context<'_>,
+    group: &mut Group,
+    framed: Bytes,
+) -> Result<DeliverySummary, Refusal> {
     let mut messages = Vec::new();
     let mut skipped = BTreeMap::new();
     let rest: Delivery = scan_frame(&framed, |range, message, fields| {
@@ -62,7 +66,7 @@ pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Byt
         {
             return;
         }
-        messages.push(Found {
+        messages.push(FoundMessage {
             vbucket: vbucket(fields.vbucket),
             offset: Offset(fields.offset),
             token: Token::of(fields.key_partition.of(message), fields.key.of(message)),
@@ -84,15 +88,15 @@ pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Byt
         cx.observe(Step::Gap(vbucket(gap.vbucket), Offset(gap.from)..Offset(gap.to)), group);
     }
     let bytes = messages.iter().map(|found| found.end - found.start + BACKLOG_OVERHEAD_BYTES).sum();
-    let mut taken = Taken { bytes, cursors: Set::default(), is_at_end: rest.heartbeat.is_some() };
+    let mut summary = DeliverySummary { bytes, cursors: Set::default(), is_at_end: rest.heartbeat.is_some() };
     take_messages(cx, group, &framed, &messages);
     skipped.into_iter().for_each(|(vbucket, offset)| group.pass(vbucket, offset));
     for cursor in rest.cursors {
-        taken.cursors.insert(vbucket(cursor.vbucket));
+        summary.cursors.insert(vbucket(cursor.vbucket));
         group.handle_cursor(vbucket(cursor.vbucket), Lineage(cursor.lineage), Offset(cursor.offset));
         cx.observe(Step::Cursor(vbucket(cursor.vbucket), Offset(cursor.offset)), group);
     }
-    Ok(taken)
+    Ok(summary)
 }
 
 /// The start positions in the first delivery of a subscription.
@@ -107,11 +111,11 @@ pub(super) fn start_positions(framed: &[u8]) -> Result<BTreeMap<VBucketId, (Line
 
 /// Passes messages to the group. The group can keep them for long, so they are copied: a slice of the delivery would
 /// keep a whole block in memory.
-fn take_messages(cx: &mut Context<'_>, group: &mut Group, delivery: &[u8], mut messages: &[Found]) {
+fn take_messages(cx: &mut Context<'_>, group: &mut Group, delivery: &[u8], mut messages: &[FoundMessage]) {
     while !messages.is_empty() {
         let mut copy = BytesMut::new();
         let mut count = 0;
-        for Found { start, end, .. } in messages {
+        for FoundMessage { start, end, .. } in messages {
             if count > 0 && copy.len() + end - start > COPY_BYTES {
                 break;
             }
@@ -120,7 +124,7 @@ fn take_messages(cx: &mut Context<'_>, group: &mut Group, delivery: &[u8], mut m
         }
         let (copied, later) = messages.split_at(count);
         let mut copy = copy.freeze();
-        for &Found { vbucket, offset, token, stored_at, expires_at, has_terms, start, end } in copied {
+        for &FoundMessage { vbucket, offset, token, stored_at, expires_at, has_terms, start, end } in copied {
             let incoming = Incoming { vbucket, offset, token, stored_at, has_terms, body: copy.split_to(end - start) };
             cx.observe(Step::Message(&incoming), group);
             group.handle_message(incoming);

@@ -14,7 +14,7 @@ use super::action::Action;
 use super::host::Host;
 use super::partition::{StoredRoster, led_rosters};
 use super::positions::stored_floors;
-use super::slot::Slot;
+use super::slot::Instance;
 use crate::options::{GroupName, WhenFull};
 use crate::record::Roster;
 use crate::rounds::{Grant, StoredGates};
@@ -50,13 +50,13 @@ impl Coordinator {
             let Ok(name) = GroupName::new(group) else { continue };
             let mut stored = stored_floors(host.shard(), &name, ends.iter().map(|(vbucket, _)| *vbucket));
             if Bug::UnpinWhenRead.is_planted()
-                && let Some(running) = self.find(&name).and_then(Slot::running)
+                && let Some(running) = self.find(&name).and_then(Instance::running)
             {
                 stored.extend(running.group.positions().map(|(vbucket, _, next)| (vbucket, next)));
             }
             let is_behind = ends.iter().any(|(vbucket, end)| stored.get(vbucket).is_some_and(|floor| floor < end));
             if let Some(key) = self.by_name.get(&name).copied().filter(|_| is_urgent && is_behind) {
-                self.input(host, key, out, |slot, cx| slot.raise_floors(cx));
+                self.input(host, key, out, |instance, cx| instance.raise_floors(cx));
             }
             let floors: Vec<_> = ends.iter().filter_map(|(id, _)| Some((*id, *stored.get(id)?))).collect();
             if !floors.is_empty() {

@@ -57,7 +57,7 @@ pub(super) struct Caller {
 
 /// A request that changes the enqueued jobs.
 pub(super) struct Order {
-    pub(super) kind: Kind,
+    pub(super) kind: OrderKind,
     /// 0 for a request whose retry is not safe.
     pub(super) caller: u64,
     /// The id that an earlier attempt may have had, or 0.
@@ -65,7 +65,7 @@ pub(super) struct Order {
     pub(super) sequence: u64,
 }
 
-pub(super) enum Kind {
+pub(super) enum OrderKind {
     Enqueue(Vec<NewJob>),
     Cancel(String),
 }
@@ -173,11 +173,11 @@ impl Task {
             JobsAction::Enqueue if request.new_jobs.iter().filter(|job| job.has_cron()).count() > CRON_JOBS_MAX => {
                 Err(format!("give at most {CRON_JOBS_MAX} cron expressions in one request"))
             }
-            JobsAction::Enqueue => order(Kind::Enqueue(request.new_jobs)),
+            JobsAction::Enqueue => order(OrderKind::Enqueue(request.new_jobs)),
             JobsAction::Cancel | JobsAction::Get if !(1..=NAME_BYTES_MAX).contains(&request.name.len()) => {
                 Err(format!("the name of a job has 1 to {NAME_BYTES_MAX} bytes, not {}", request.name.len()))
             }
-            JobsAction::Cancel => order(Kind::Cancel(request.name)),
+            JobsAction::Cancel => order(OrderKind::Cancel(request.name)),
             JobsAction::Get => Ok(Self::Get(request.name)),
             JobsAction::Count => Ok(Self::Count),
             JobsAction::Trail => Ok(Self::Trail(Offset(from.map_or(0, |from| from.offset)))),

@@ -9,7 +9,7 @@ use super::action::Action;
 use super::delete::Asker;
 use super::host::Host;
 use super::partition::led_rosters;
-use super::slot::Slot;
+use super::slot::Instance;
 use crate::clock::Clock;
 use crate::options::GroupName;
 
@@ -60,7 +60,7 @@ impl Coordinator {
                 && self.has_room_for(host, &name)
                 && let Ok(site) = self.site_of(host.shard(), &name)
             {
-                self.insert(Slot::loading(host, site));
+                self.insert(Instance::loading(host, site));
             }
         }
     }
@@ -73,7 +73,7 @@ impl Coordinator {
         let names = stored.iter().map(|roster| roster.group.clone()).chain(host.lost_groups());
         self.keeper.queue = names.filter(|name| self.find(name).is_none()).collect();
         for roster in stored {
-            let running = self.find(&roster.group).and_then(Slot::running);
+            let running = self.find(&roster.group).and_then(Instance::running);
             let Some(left) = running.and_then(|running| running.group.time_left(clock.now)) else { continue };
             self.keeper.look_at(clock.now.plus(left.max(OWN_IDLE_PAUSE)));
             if left.is_zero() {

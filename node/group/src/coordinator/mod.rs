@@ -57,7 +57,7 @@ use broky_proto::v1::{ErrorCode, PushResponse};
 use broky_records::{Lead, ShardView};
 use bytes::Bytes;
 
-use self::action::SlotKey;
+use self::action::InstanceKey;
 pub use self::action::{Action, CallId, Deletion, Ends, Note, Starts, Ticket};
 use self::admission::{Admission, Need};
 use self::context::{Context, Site, refusal};
@@ -72,10 +72,10 @@ pub use self::remains::Remains;
 pub use self::report::{GroupReport, MemberReport};
 use self::request::Asked;
 pub use self::request::{First, Weighed};
-use self::room::Heap;
+use self::room::{Heap, can_run};
 use self::running::Running;
 pub use self::settings::Settings;
-use self::slot::Slot;
+use self::slot::{Instance, InstanceState};
 
 use crate::clock::Clock;
 use crate::group::EndedJobs;
@@ -87,15 +87,15 @@ const TIMERS_MAX: usize = 32;
 /// The groups that one worker coordinates. `coordinator/mod.rs` says how to drive it.
 pub struct Coordinator {
     settings: Settings,
-    slots: BTreeMap<SlotKey, Slot>,
-    by_name: BTreeMap<GroupName, SlotKey>,
-    next_key: SlotKey,
-    /// The time of each slot's next turn, if no input comes first.
-    timers: BTreeSet<(Timestamp, SlotKey)>,
-    /// The slots that have had an input since their last turn.
-    changed: BTreeSet<SlotKey>,
-    /// The slots whose turns come before those of `changed`. A timeout leaves some here only after an [`Action::Claim`].
-    due: BTreeSet<SlotKey>,
+    instances: BTreeMap<InstanceKey, Instance>,
+    by_name: BTreeMap<GroupName, InstanceKey>,
+    next_key: InstanceKey,
+    /// The time of each instance's next turn, if no input comes first.
+    timers: BTreeSet<(Timestamp, InstanceKey)>,
+    /// The instances that have had an input since their last turn.
+    changed: BTreeSet<InstanceKey>,
+    /// The instances whose turns come before those of `changed`. A timeout leaves some here only after an [`Action::Claim`].
+    due: BTreeSet<InstanceKey>,
     keeper: Keeper,
     admission: Admission,
     heap: Heap,
@@ -111,9 +111,9 @@ impl Coordinator {
     pub fn new(settings: Settings) -> Self {
         Self {
             settings,
-            slots: BTreeMap::new(),
+            instances: BTreeMap::new(),
             by_name: BTreeMap::new(),
-            next_key: SlotKey::default(),
+            next_key: InstanceKey::default(),
             timers: BTreeSet::new(),
             changed: BTreeSet::new(),
             due: BTreeSet::new(),
@@ -132,26 +132,26 @@ impl Coordinator {
     /// The request is invalid, or this worker cannot run the group. End the call with the refusal.
     pub fn open_call(&mut self, host: &mut dyn Host, first: Weighed, out: &mut Vec<Action>) -> Result<CallId, Refusal> {
         let (name, asked) = Asked::parse(First::decode(first)?, host)?;
-        let key = self.slot_for_call(host, &name, out)?;
-        let call = self.input(host, key, out, |slot, cx| slot.open_call(cx, asked));
-        call.unwrap_or_else(|| unreachable!("group {name} has a slot"))
+        let key = self.instance_for_call(host, &name, out)?;
+        let call = self.input(host, key, out, |instance, cx| instance.open_call(cx, asked));
+        call.unwrap_or_else(|| unreachable!("group {name} has an instance"))
     }
 
     /// Handles an encoded `ConsumeRequest` of a member.
     pub fn handle_request(&mut self, host: &mut dyn Host, call: CallId, request: Bytes, out: &mut Vec<Action>) {
-        self.input(host, call.0.slot, out, |slot, cx| slot.handle_request(cx, call, request));
+        self.input(host, call.0.instance, out, |instance, cx| instance.handle_request(cx, call, request));
     }
 
     /// Handles the end of a member's requests. The member leaves, unless it has joined again on another call.
     pub fn handle_call_end(&mut self, host: &mut dyn Host, call: CallId, out: &mut Vec<Action>) {
-        self.input(host, call.0.slot, out, |slot, cx| slot.end_call(cx, call, None));
+        self.input(host, call.0.instance, out, |instance, cx| instance.end_call(cx, call, None));
     }
 
     /// Removes a member whose queue had no room for an [`Action::Respond`].
     pub fn handle_call_full(&mut self, host: &mut dyn Host, call: CallId, out: &mut Vec<Action>) {
-        self.input(host, call.0.slot, out, |slot, cx| {
+        self.input(host, call.0.instance, out, |instance, cx| {
             let refusal = cx.refusal(ErrorCode::SlowSubscriber, "the member does not read its messages");
-            slot.end_call(cx, call, Some(refusal));
+            instance.end_call(cx, call, Some(refusal));
         });
     }
 
@@ -159,11 +159,13 @@ impl Coordinator {
     pub fn handle_delivery(
         &mut self,
         host: &mut dyn Host,
-        source: Ticket,
+        subscription: Ticket,
         delivery: Result<Bytes, Refusal>,
         out: &mut Vec<Action>,
     ) {
-        self.input(host, source.slot, out, |slot, cx| slot.handle_delivery(cx, source, delivery));
+        self.input(host, subscription.instance, out, |instance, cx| {
+            instance.handle_delivery(cx, subscription, delivery)
+        });
     }
 
     /// Handles the outcome of a [`broky_records::Action::Push`].
@@ -174,12 +176,12 @@ impl Coordinator {
         outcome: Result<PushResponse, Refusal>,
         out: &mut Vec<Action>,
     ) {
-        self.input(host, push.slot, out, |slot, cx| slot.handle_pushed(cx, push, &outcome));
+        self.input(host, push.instance, out, |instance, cx| instance.handle_pushed(cx, push, &outcome));
     }
 
     /// Handles the answer to [`Action::AskStarts`]. `None` says that a vbucket has no leader that answers.
     pub fn handle_starts(&mut self, host: &mut dyn Host, call: CallId, starts: Option<Starts>, out: &mut Vec<Action>) {
-        self.input(host, call.0.slot, out, |slot, cx| slot.handle_starts(cx, call, starts));
+        self.input(host, call.0.instance, out, |instance, cx| instance.handle_starts(cx, call, starts));
     }
 
     /// Handles the answer to [`Action::AskEnds`], or the reason why a leader has not confirmed it.
@@ -190,7 +192,7 @@ impl Coordinator {
         ends: Result<Ends, Refusal>,
         out: &mut Vec<Action>,
     ) {
-        self.input(host, call.0.slot, out, |slot, cx| slot.handle_ends(cx, call, ends));
+        self.input(host, call.0.instance, out, |instance, cx| instance.handle_ends(cx, call, ends));
     }
 
     /// Begins to delete a group with its records. [`Action::Deleted`] reports the result.
@@ -205,8 +207,8 @@ impl Coordinator {
     /// timeout starts the groups that the worker coordinates now.
     pub fn handle_map(&mut self, host: &mut dyn Host, out: &mut Vec<Action>) {
         self.keeper.hasten();
-        let lost = self.slots.iter().filter(|(_, slot)| slot.is_deposed(host.shard()));
-        for (key, name) in lost.map(|(key, slot)| (*key, slot.site.name.clone())).collect::<Vec<_>>() {
+        let lost = self.instances.iter().filter(|(_, instance)| instance.is_deposed(host.shard()));
+        for (key, name) in lost.map(|(key, instance)| (*key, instance.site.name.clone())).collect::<Vec<_>>() {
             let reason = format!("another node coordinates group {name}");
             self.end(host, key, &Refusal::new(ErrorCode::NotLeader, reason), out);
         }
@@ -214,8 +216,8 @@ impl Coordinator {
 
     /// Ends all groups, and refuses later calls, because the node stops.
     pub fn stop(&mut self, host: &mut dyn Host, refusal: Refusal, out: &mut Vec<Action>) {
-        while let Some((&key, slot)) = self.slots.iter_mut().next() {
-            if slot.hasten_records() {
+        while let Some((&key, instance)) = self.instances.iter_mut().next() {
+            if instance.hasten_records() {
                 let clock = host.clock();
                 self.turn(host, clock, key, out);
             }
@@ -270,7 +272,7 @@ impl Coordinator {
             }
         }
         for key in self.admission.take_batch() {
-            self.slots.get_mut(&key).into_iter().for_each(Slot::grant_permit);
+            self.instances.get_mut(&key).into_iter().for_each(Instance::grant_permit);
             self.turn(host, clock, key, out);
         }
     }
@@ -280,14 +282,14 @@ impl Coordinator {
     /// # Panics
     /// When a counter is wrong.
     pub fn check_invariants(&self, messages_max: usize) {
-        assert_eq!(self.slots.len(), self.by_name.len(), "each slot has a name");
+        assert_eq!(self.instances.len(), self.by_name.len(), "each instance has a name");
         let ended = self.ended.iter().map(|ended| ended.heap_bytes);
         assert_eq!(
-            self.slots.values().map(|slot| slot.heap_bytes).chain(ended).sum::<usize>(),
+            self.instances.values().map(|instance| instance.heap_bytes).chain(ended).sum::<usize>(),
             self.heap.bytes,
             "the heap"
         );
-        let groups = self.slots.values().filter_map(Slot::running).map(|running| &running.group);
+        let groups = self.instances.values().filter_map(Instance::running).map(|running| &running.group);
         groups.filter(|group| group.jobs().len() <= messages_max).for_each(|group| group.check_invariants());
     }
 
@@ -299,54 +301,54 @@ impl Coordinator {
         out: &mut Vec<Action>,
     ) -> Result<CallId, Deletion> {
         if let Some(key) = self.by_name.get(name).copied() {
-            let call = self.input(host, key, out, |slot, cx| slot.delete(cx, asker));
-            return call.unwrap_or_else(|| unreachable!("group {name} has a slot"));
+            let call = self.input(host, key, out, |instance, cx| instance.delete(cx, asker));
+            return call.unwrap_or_else(|| unreachable!("group {name} has an instance"));
         }
         let site = self.site_of(host.shard(), name).map_err(Deletion::failed)?;
         let call = CallId(site.last_id);
         let removal = Removal::of_stored(host, &site, call, asker, !self.is_full());
-        self.insert(Slot::removing(removal, site));
+        self.insert(Instance::removing(removal, site));
         Ok(call)
     }
 
-    /// Passes an input to a slot, and makes its turn due. `None` when the slot has ended.
+    /// Passes an input to an instance, and makes its turn due. `None` when the instance has ended.
     fn input<T>(
         &mut self,
         host: &mut dyn Host,
-        key: SlotKey,
+        key: InstanceKey,
         out: &mut Vec<Action>,
-        handle: impl FnOnce(&mut slot::State, &mut Context<'_>) -> T,
+        handle: impl FnOnce(&mut InstanceState, &mut Context<'_>) -> T,
     ) -> Option<T> {
-        let Slot { site, state, .. } = self.slots.get_mut(&key)?;
+        let Instance { site, state, .. } = self.instances.get_mut(&key)?;
         self.changed.insert(key);
         Some(handle(state, &mut Context { clock: host.clock(), host, settings: &self.settings, site, out }))
     }
 
-    fn turn(&mut self, host: &mut dyn Host, clock: Clock, key: SlotKey, out: &mut Vec<Action>) {
-        let Some(slot) = self.slots.get_mut(&key) else { return };
-        let mut cx = Context { clock, host, settings: &self.settings, site: &mut slot.site, out };
-        let next = match slot.state.turn(&mut cx) {
+    fn turn(&mut self, host: &mut dyn Host, clock: Clock, key: InstanceKey, out: &mut Vec<Action>) {
+        let Some(instance) = self.instances.get_mut(&key) else { return };
+        let mut cx = Context { clock, host, settings: &self.settings, site: &mut instance.site, out };
+        let next = match instance.state.turn(&mut cx) {
             // A group that is due again at once follows the other overdue ones.
             Ok(next) => next.max(clock.now),
             Err(refusal) => return self.end(host, key, &refusal, out),
         };
-        self.timers.remove(&(std::mem::replace(&mut slot.turn_at, next), key));
+        self.timers.remove(&(std::mem::replace(&mut instance.turn_at, next), key));
         self.timers.insert((next, key));
-        self.admission.note(key, slot.running().map_or(Need::None, Running::need));
-        if let Some(left) = slot.running().and_then(|running| running.group.time_left(clock.now)) {
+        self.admission.note(key, instance.running().map_or(Need::None, Running::need));
+        if let Some(left) = instance.running().and_then(|running| running.group.time_left(clock.now)) {
             self.keeper.look_at(clock.now.plus(left.max(keeper::OWN_IDLE_PAUSE)));
         }
-        let heap_bytes = slot.state.heap_bytes(&self.settings);
-        self.heap.replace(&mut slot.heap_bytes, heap_bytes, out);
+        let heap_bytes = instance.state.heap_bytes(&self.settings);
+        self.heap.replace(&mut instance.heap_bytes, heap_bytes, out);
     }
 
-    /// The slot of a group. Creates it when the group does not run yet.
-    fn slot_for_call(
+    /// The instance of a group. Creates it when the group does not run yet.
+    fn instance_for_call(
         &mut self,
         host: &mut dyn Host,
         name: &GroupName,
         out: &mut Vec<Action>,
-    ) -> Result<SlotKey, Refusal> {
+    ) -> Result<InstanceKey, Refusal> {
         self.stop.clone().map_or(Ok(()), Err)?;
         if let Some(key) = self.by_name.get(name) {
             return Ok(*key);
@@ -355,13 +357,14 @@ impl Coordinator {
         if !self.has_room_for(host, name) {
             self.make_room(host, name, out)?;
         }
-        Ok(self.insert(Slot::loading(host, site)))
+        Ok(self.insert(Instance::loading(host, site)))
     }
 
     /// Stops a group without members and messages. Such a group can rest until a member joins, and loses only evicted messages.
     fn make_room(&mut self, host: &mut dyn Host, name: &GroupName, out: &mut Vec<Action>) -> Result<(), Refusal> {
         let now = host.clock().now;
-        let unused = self.slots.values().filter_map(|slot| Some((slot.running()?.unused_for(now)?, &slot.site)));
+        let unused =
+            self.instances.values().filter_map(|instance| Some((instance.running()?.unused_for(now)?, &instance.site)));
         let Some((_, site)) = unused.max_by_key(|(idle, _)| *idle) else {
             out.push(Action::Note(name.clone(), Note::CannotStart));
             let reason = format!("group {name} cannot start: {}", self.why_full());
@@ -369,48 +372,51 @@ impl Coordinator {
         };
         out.push(Action::Note(site.name.clone(), Note::Rests));
         let refusal = Refusal::new(ErrorCode::NotReady, format!("group {} has stopped; join again", site.name));
-        self.end(host, site.last_id.slot, &refusal, out);
+        self.end(host, site.last_id.instance, &refusal, out);
         Ok(())
     }
 
     /// A share pays for its groups, so these also start at a full coordinator. Twice the limit bounds the groups that still load.
     fn has_room_for(&self, host: &dyn Host, name: &GroupName) -> bool {
         !self.is_full()
-            || self.slots.len() / 2 < self.settings.groups_max && host.share_of(name).is_some_and(room::can_run)
+            || self.instances.len() / 2 < self.settings.groups_max && host.share_of(name).is_some_and(can_run)
     }
 
     fn is_full(&self) -> bool {
-        self.slots.len() >= self.settings.groups_max
+        self.instances.len() >= self.settings.groups_max
     }
 
     fn why_full(&self) -> String {
-        format!("{} groups fill the memory of its worker; delete unused groups, or raise --memory", self.slots.len())
+        format!(
+            "{} groups fill the memory of its worker; delete unused groups, or raise --memory",
+            self.instances.len()
+        )
     }
 
-    fn find(&self, name: &GroupName) -> Option<&Slot> {
-        self.slots.get(self.by_name.get(name)?)
+    fn find(&self, name: &GroupName) -> Option<&Instance> {
+        self.instances.get(self.by_name.get(name)?)
     }
 
-    /// The site of a new slot. The error says that this worker does not coordinate the group.
+    /// The site of a new instance. The error says that this worker does not coordinate the group.
     fn site_of(&mut self, shard: &dyn ShardView, name: &GroupName) -> Result<Site, String> {
         let vbucket = vbucket_of(name, shard.vbuckets());
         let not_leader = || format!("this node does not lead vbucket {vbucket}, which has the group's records");
         let Lead { epoch, .. } = shard.lead(vbucket).ok_or_else(not_leader)?;
         self.next_key.0 += 1;
-        Ok(Site { name: name.clone(), vbucket, epoch, last_id: Ticket { slot: self.next_key, serial: 0 } })
+        Ok(Site { name: name.clone(), vbucket, epoch, last_id: Ticket { instance: self.next_key, serial: 0 } })
     }
 
-    fn insert(&mut self, slot: Slot) -> SlotKey {
-        let key = slot.site.last_id.slot;
-        self.by_name.insert(slot.site.name.clone(), key);
-        self.slots.insert(key, slot);
+    fn insert(&mut self, instance: Instance) -> InstanceKey {
+        let key = instance.site.last_id.instance;
+        self.by_name.insert(instance.site.name.clone(), key);
+        self.instances.insert(key, instance);
         self.changed.insert(key);
         key
     }
 
     /// Stops a group, and fails its calls with `refusal`. The stored state remains, so the group can start again.
-    fn end(&mut self, host: &mut dyn Host, key: SlotKey, refusal: &Refusal, out: &mut Vec<Action>) {
-        let Some(Slot { mut site, state, turn_at, mut heap_bytes }) = self.slots.remove(&key) else { return };
+    fn end(&mut self, host: &mut dyn Host, key: InstanceKey, refusal: &Refusal, out: &mut Vec<Action>) {
+        let Some(Instance { mut site, state, turn_at, mut heap_bytes }) = self.instances.remove(&key) else { return };
         self.by_name.remove(&site.name);
         self.timers.remove(&(turn_at, key));
         self.admission.note(key, Need::None);

@@ -18,7 +18,7 @@ use prost::Message as _;
 
 use super::action::CallId;
 use super::context::Context;
-use super::jobs_request::{Kind, Order};
+use super::jobs_request::{Order, OrderKind};
 use super::problems::why_full;
 use super::room::backlog_bytes_max;
 use super::trail::Trail;
@@ -87,13 +87,13 @@ impl Order {
         check_callers(cx, group, caller)?;
         let mut answer = Answer { sequence, ..Answer::default() };
         match kind {
-            Kind::Enqueue(jobs) => {
+            OrderKind::Enqueue(jobs) => {
                 answer.results = jobs
                     .into_iter()
                     .map(|new| enqueue(cx, group, trail, &permission, new).unwrap_or_else(rejection))
                     .collect();
             }
-            Kind::Cancel(name) => {
+            OrderKind::Cancel(name) => {
                 permission.check_holder(cx, group, &name)?;
                 let (offset, outcome) = group.cancel(&name).unwrap_or((Offset::ZERO, JobOutcome::Missing));
                 if offset > Offset::ZERO {

@@ -11,7 +11,7 @@ use super::partition::{StoredRoster, led_rosters, records_of};
 use super::problems::is_rejecting;
 use super::records::Records;
 use super::running::Running;
-use super::slot::Slot;
+use super::slot::Instance;
 use crate::members::{ANONYMOUS, MemberStatus};
 use crate::options::Options;
 use crate::record::Roster;
@@ -102,17 +102,17 @@ impl Coordinator {
     /// Whether any group runs, or is about to.
     #[must_use]
     pub fn has_groups(&self) -> bool {
-        !self.slots.is_empty()
+        !self.instances.is_empty()
     }
 
     /// Reports the running groups. `unread_messages` counts the messages that a subscription has not delivered yet.
     pub fn report_running(&self, now_unix_ns: i64, unread_messages: impl Fn(Ticket) -> u64) -> Vec<GroupReport> {
-        let report = |slot: &Slot| {
-            let running = slot.running()?;
-            let unread_messages = running.source.id().map_or(0, &unread_messages);
-            Some(report(slot.site.name.to_string(), running, now_unix_ns, unread_messages))
+        let report = |instance: &Instance| {
+            let running = instance.running()?;
+            let unread_messages = running.reader.id().map_or(0, &unread_messages);
+            Some(report(instance.site.name.to_string(), running, now_unix_ns, unread_messages))
         };
-        self.slots.values().filter_map(report).collect()
+        self.instances.values().filter_map(report).collect()
     }
 
     /// Reports the groups that exist only as records.
@@ -127,7 +127,7 @@ impl Coordinator {
             let options = Roster::decode(&payload).unwrap_or_default().options;
             GroupReport { problems: vec![problem], ..GroupReport::of_idle(group.to_string(), &options) }
         };
-        let is_stopped = |roster: &StoredRoster| self.find(&roster.group).and_then(Slot::running).is_none();
+        let is_stopped = |roster: &StoredRoster| self.find(&roster.group).and_then(Instance::running).is_none();
         led_rosters(shard).into_iter().filter(is_stopped).map(report).collect()
     }
 }

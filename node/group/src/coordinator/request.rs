@@ -43,13 +43,13 @@ pub(super) enum Asked {
 
 /// A valid change of a group.
 pub(super) struct Change {
-    pub(super) kind: Kind,
+    pub(super) kind: ChangeKind,
     pub(super) stated: Stated,
     pub(super) rights: Option<Rights>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum ChangeKind {
     Create,
     Update,
     Delete,
@@ -141,7 +141,7 @@ impl Asked {
         match self {
             Self::Join(joining) => !joining.is_taker,
             Self::Jobs(jobs) => jobs.stated.has_patterns() || jobs.stated.is_queue,
-            Self::Change(change) => change.kind == Kind::Create,
+            Self::Change(change) => change.kind == ChangeKind::Create,
         }
     }
 
@@ -174,19 +174,19 @@ impl Change {
         let refuse = |code, reason: &str| Err(refusal(code, group, reason.to_owned()));
         let kind = match change.action() {
             GroupAction::Unspecified => return refuse(ErrorCode::Malformed, "the change has no known action"),
-            GroupAction::Create => Kind::Create,
-            GroupAction::Update => Kind::Update,
+            GroupAction::Create => ChangeKind::Create,
+            GroupAction::Update => ChangeKind::Update,
             _ if stated != Stated::default() => {
                 return refuse(ErrorCode::Malformed, "a seek or a deletion has neither patterns nor options");
             }
-            GroupAction::Delete => Kind::Delete,
-            GroupAction::SeekLive => Kind::Seek { keeps_from: None },
-            GroupAction::SeekEarliest => Kind::Seek { keeps_from: Some(0) },
+            GroupAction::Delete => ChangeKind::Delete,
+            GroupAction::SeekLive => ChangeKind::Seek { keeps_from: None },
+            GroupAction::SeekEarliest => ChangeKind::Seek { keeps_from: Some(0) },
             GroupAction::SeekTime if change.time > host.clock().unix_ns.saturating_add(CLOCK_TOLERANCE_NS) => {
                 let reason = "the time of the seek is in the future; seek to `live` to skip all messages";
                 return refuse(ErrorCode::PositionAhead, reason);
             }
-            GroupAction::SeekTime => Kind::Seek { keeps_from: Some(change.time.max(1)) },
+            GroupAction::SeekTime => ChangeKind::Seek { keeps_from: Some(change.time.max(1)) },
         };
         Ok(Self { kind, stated, rights: change.rights })
     }

@@ -32,7 +32,7 @@ const RIVAL_TIME: Duration = Duration::from_secs(2);
 
 /// The state with which a running group takes part in the rounds between nodes.
 #[derive(Default)]
-pub(super) struct Share {
+pub(super) struct GroupRoom {
     /// The number of the group's updates that its demand reflects. `None` while the group has no demand, because it neither
     /// rejects nor has saved messages.
     updates: Option<u64>,
@@ -133,18 +133,18 @@ pub(super) fn check_backlog_max(cx: &Context<'_>, options: &Options) -> Result<(
     Err(cx.refusal(ErrorCode::LimitExceeded, reason))
 }
 
-impl Share {
+impl GroupRoom {
     pub(super) fn has_demand(&self) -> bool {
         self.updates.is_some()
     }
 
-    /// Whether the nodes pin each new message that the group must get, as of the latest [`Share::room`].
+    /// Whether the nodes pin each new message that the group must get, as of the latest [`GroupRoom::limits`].
     pub(super) fn has_gates(&self, group: &Group) -> bool {
         group.options().when_full() != WhenFull::Reject || self.gated_updates == Some(group.timeline().updates)
     }
 
     /// The present limits of a group.
-    pub(super) fn room(&mut self, cx: &mut Context<'_>, group: &Group, has_members: bool) -> Room {
+    pub(super) fn limits(&mut self, cx: &mut Context<'_>, group: &Group, has_members: bool) -> Room {
         if !self.has_gates(group) && cx.with_demands(|all, site| all.has_gates(&site.name)) {
             self.gated_updates = self.updates;
         }

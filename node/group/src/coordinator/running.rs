@@ -15,15 +15,15 @@ use super::dead_letters::DeadLetters;
 use super::deliveries::take_delivery;
 use super::host::Step;
 use super::jobs::JobCalls;
-use super::jobs_request::{JobsAsked, Kind, Order, Task};
-use super::member::{self, After};
+use super::jobs_request::{JobsAsked, Order, OrderKind, Task};
+use super::member;
 use super::pauses::Pauses;
 use super::positions::Positions;
 use super::problems::{Facts, Problems};
-use super::request::{self, Asked, Change};
-use super::room::{Share, backlog_bytes_max};
+use super::request::{Asked, Change, ChangeKind};
+use super::room::{GroupRoom, backlog_bytes_max};
 use super::seats::Seats;
-use super::source::Source;
+use super::source::LogReader;
 use super::store::{Batch, Store};
 use crate::group::Group;
 use crate::members::REJOIN_MAX;
@@ -42,9 +42,9 @@ pub(super) struct Running {
     pub(super) group: Group,
     pub(super) seats: Seats,
     pub(super) jobs: JobCalls,
-    pub(super) source: Source,
+    pub(super) reader: LogReader,
     pub(super) store: Store,
-    pub(super) share: Share,
+    pub(super) room: GroupRoom,
     pub(super) problems: Problems,
     /// Whether this coordinator has created the group without a predecessor, and has served no call yet.
     pub(super) is_new: bool,
@@ -62,8 +62,8 @@ impl Running {
             group,
             seats: Seats::default(),
             jobs: JobCalls::default(),
-            source: Source::default(),
-            share: Share::default(),
+            reader: LogReader::default(),
+            room: GroupRoom::default(),
             problems: Problems::default(),
             is_new: false,
             dead_letters: DeadLetters::new(),
@@ -76,16 +76,16 @@ impl Running {
 
     pub(super) fn handle_delivery(&mut self, cx: &mut Context<'_>, delivery: Result<Bytes, Refusal>) {
         if let Err(refusal) = delivery.and_then(|delivery| self.take_delivery(cx, delivery)) {
-            cx.note(if self.source.has_begun() { Note::ReadsAgain(refusal) } else { Note::NoSource(refusal) });
-            self.source.close(cx);
+            cx.note(if self.reader.has_begun() { Note::ReadsAgain(refusal) } else { Note::NoSource(refusal) });
+            self.reader.close(cx);
         }
     }
 
     pub(super) fn take_delivery(&mut self, cx: &mut Context<'_>, delivery: Bytes) -> Result<(), Refusal> {
         self.group.set_clock(cx.clock);
-        let taken = take_delivery(cx, &mut self.group, delivery)?;
-        self.source.note_delivery(cx.now(), &taken);
-        self.share.arrived_bytes += taken.bytes;
+        let summary = take_delivery(cx, &mut self.group, delivery)?;
+        self.reader.note_delivery(cx.now(), &summary);
+        self.room.arrived_bytes += summary.bytes;
         Ok(())
     }
 
@@ -103,16 +103,17 @@ impl Running {
     /// Receipts, seeks and other calls on jobs wait too, until a new coordinator knows their states.
     pub(super) fn delays(&self, asked: &Asked, waited: Duration) -> bool {
         if let Asked::Jobs(JobsAsked {
-            task: Task::Get(_) | Task::Order(Order { kind: Kind::Cancel(_), .. }), ..
+            task: Task::Get(_) | Task::Order(Order { kind: OrderKind::Cancel(_), .. }),
+            ..
         }) = asked
         {
             return self.group.membership().is_awaiting();
         }
         if let Asked::Jobs(JobsAsked { task: Task::Scan(_) | Task::Count, .. })
-        | Asked::Change(Change { kind: request::Kind::Seek { .. }, .. }) = asked
+        | Asked::Change(Change { kind: ChangeKind::Seek { .. }, .. }) = asked
         {
             return self.group.membership().is_awaiting()
-                || !self.source.has_read_history() && self.group.wants_more() && waited < READ_WAIT;
+                || !self.reader.has_read_history() && self.group.wants_more() && waited < READ_WAIT;
         }
         if let Asked::Jobs(JobsAsked { task: Task::Settle { receipts, .. }, .. }) = asked {
             return waited < REJOIN_MAX + READ_WAIT && receipts.iter().any(|(lease, _)| self.group.is_unread(*lease));
@@ -129,12 +130,12 @@ impl Running {
         asked.may_create()
             && !is_member
             && self.group.timeline().history_until().is_some()
-            && !self.share.has_gates(&self.group)
+            && !self.room.has_gates(&self.group)
     }
 
     pub(super) fn handle_request(&mut self, cx: &mut Context<'_>, call: CallId, request: Bytes) {
         if !self.absences.contains(call)
-            && member::handle_request(cx, &mut self.group, &mut self.seats, call, request) == After::NodeStops
+            && member::handle_request(cx, &mut self.group, &mut self.seats, call, request) == member::After::NodeStops
         {
             self.absences.handle_call_end(cx, (&mut self.group, &mut self.seats), call, None, true);
         }
@@ -143,7 +144,7 @@ impl Running {
     /// Gives the group the present time and its present limits.
     pub(super) fn refresh(&mut self, cx: &mut Context<'_>) {
         let has_members = self.has_members();
-        let room = self.share.room(cx, &self.group, has_members);
+        let room = self.room.limits(cx, &self.group, has_members);
         self.group.set_room(room);
         self.group.set_clock(cx.clock);
     }
@@ -177,7 +178,7 @@ impl Running {
         self.absences.expire(cx, &mut self.group, &mut self.seats);
         self.group.handle_timeout(now);
         cx.observe(Step::TimedOut, &self.group);
-        let has_unread = !self.source.has_read_history() || !self.group.wants_more();
+        let has_unread = !self.reader.has_read_history() || !self.group.wants_more();
         self.jobs.follow_recalls(cx, &mut self.group);
         self.jobs.scan(cx, &mut self.group, has_unread);
         let batch = Batch::next_of(&self.group);
@@ -193,11 +194,11 @@ impl Running {
             self.store.share(cx, &mut self.group),
             self.store.turn(cx, false),
             self.dead_letters.turn(cx, &self.group),
-            self.source.turn(cx, &self.group),
+            self.reader.turn(cx, &self.group),
             self.absences.next_timeout(),
             self.group.next_timeout(),
         ];
-        self.share.report(cx, &self.group, self.source.has_begun(), &self.problems.cure);
+        self.room.report(cx, &self.group, self.reader.has_begun(), &self.problems.cure);
         let may_sleep = has_ticked && self.is_unused() && self.is_settled();
         let sleep_end = may_sleep.then(|| self.group.progress().idle_refresh_at(cx.settings.idle_max));
         let tick_at = sleep_end.unwrap_or_default().max(self.heartbeat_at);
@@ -205,15 +206,15 @@ impl Running {
     }
 
     pub(super) fn need(&self) -> Need {
-        self.source.need(self.has_members())
+        self.reader.need(self.has_members())
     }
 
     /// Ends the calls of the members, and the subscription.
     pub(super) fn end(&mut self, cx: &mut Context<'_>, refusal: &Refusal) {
         self.seats.end(cx, refusal);
         self.jobs.end(cx, refusal);
-        self.source.close(cx);
-        self.share.end(cx);
+        self.reader.close(cx);
+        self.room.end(cx);
     }
 
     /// For how long the group has had no members. `None` when it has members or messages.
@@ -231,14 +232,11 @@ impl Running {
 
     /// Whether the group has nothing to watch or report until its next input.
     fn is_settled(&self) -> bool {
-        self.source.has_caught_up()
-            && self.problems.is_empty()
-            && !self.share.has_demand()
-            && !self.jobs.trail.is_kept()
+        self.reader.has_caught_up() && self.problems.is_empty() && !self.room.has_demand() && !self.jobs.trail.is_kept()
     }
 
     fn flush(&mut self, cx: &mut Context<'_>) {
-        if self.source.has_read_history() && self.share.has_gates(&self.group) && self.group.end_history() {
+        if self.reader.has_read_history() && self.room.has_gates(&self.group) && self.group.end_history() {
             cx.observe(Step::HistoryEnded, &self.group);
         }
         self.group.flush(cx.now(), &mut self.out);
@@ -256,7 +254,7 @@ impl Running {
         self.group.refresh_clock(cx.now(), cx.settings.idle_max);
         let facts = Facts {
             backlog_bytes_max: backlog_bytes_max(cx.settings, self.group.options()),
-            is_reading: self.source.is_healthy(),
+            is_reading: self.reader.is_healthy(),
             dead_letter_failure: self.dead_letters.failure.as_deref(),
         };
         self.problems.check(cx, &self.group, &facts);

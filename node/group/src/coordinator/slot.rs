@@ -1,7 +1,7 @@
-//! The life of one group at a coordinator, and the calls that wait for it.
+//! An *instance* is the life of one group at a coordinator. It has the group's phase, and the calls that wait for it.
 //!
-//! A slot *loads* the group's records, and *creates* the group if there are none. Then the group *runs*. A deletion stops
-//! it, and *removes* the records. The slot ends when a turn returns an error, or when the worker loses the lead.
+//! An instance *loads* the group's records, and *creates* the group if there are none. Then the group *runs*. A deletion stops
+//! it, and *removes* the records. The instance ends when a turn returns an error, or when the worker loses the lead.
 
 use broky_proto::error::Refusal;
 use broky_proto::time::Timestamp;
@@ -16,30 +16,31 @@ use super::context::{Context, Site};
 use super::current::{Currency, Waiting};
 use super::delete::{Asker, Deleting, Removal};
 use super::host::Host;
-use super::request::{Asked, Kind};
+use super::member;
+use super::request::{Asked, ChangeKind};
+use super::room::heap_bytes;
 use super::running::Running;
 use super::settings::Settings;
 use super::start::{Creation, Loading, START_TIMEOUT, Started};
-use super::{member, room};
 use crate::group::EndedJobs;
 
-pub(super) struct Slot {
+pub(super) struct Instance {
     pub(super) site: Site,
-    pub(super) state: State,
-    /// The slot's entry in the coordinator's timers.
+    pub(super) state: InstanceState,
+    /// The instance's entry in the coordinator's timers.
     pub(super) turn_at: Timestamp,
     /// The group's memory, as the node's budget counts it.
     pub(super) heap_bytes: usize,
 }
 
-pub(super) struct State {
+pub(super) struct InstanceState {
     phase: Phase,
     /// The calls that wait for the start of the group, or until it can serve them.
     waiting: Vec<Waiting>,
     changes: Changes,
     /// A deletion that waits for the running group's records. No call can begin meanwhile.
     deleting: Option<Deleting>,
-    /// The jobs of a large group that has stopped. The coordinator frees them after the end of the slot.
+    /// The jobs of a large group that has stopped. The coordinator frees them after the end of the instance.
     ended: Option<EndedJobs>,
 }
 
@@ -50,19 +51,20 @@ enum Phase {
     Removing(Removal),
 }
 
-impl Slot {
-    /// The slot of a group that is to run.
+impl Instance {
+    /// The instance of a group that is to run.
     pub(super) fn loading(host: &dyn Host, site: Site) -> Self {
         Self::new(Phase::Loading(Loading::new(host, &site)), site)
     }
 
-    /// The slot of a group that does not run, and is to be deleted.
+    /// The instance of a group that does not run, and is to be deleted.
     pub(super) fn removing(removal: Removal, site: Site) -> Self {
         Self::new(Phase::Removing(removal), site)
     }
 
     fn new(phase: Phase, site: Site) -> Self {
-        let state = State { phase, waiting: Vec::new(), changes: Changes::default(), deleting: None, ended: None };
+        let state =
+            InstanceState { phase, waiting: Vec::new(), changes: Changes::default(), deleting: None, ended: None };
         Self { site, state, turn_at: Timestamp::default(), heap_bytes: 0 }
     }
 
@@ -79,23 +81,23 @@ impl Slot {
 
     pub(super) fn grant_permit(&mut self) {
         if let Phase::Running(running) = &mut self.state.phase {
-            running.source.grant_permit();
+            running.reader.grant_permit();
         }
     }
 
-    /// Whether the slot must end, because its epoch is over. A removal that is under way waits for its outcome.
+    /// Whether the instance must end, because its epoch is over. A removal that is under way waits for its outcome.
     pub(super) fn is_deposed(&self, shard: &dyn ShardView) -> bool {
         let is_pushed = matches!(&self.state.phase, Phase::Removing(removal) if removal.is_pushed());
         !is_pushed && shard.lead(self.site.vbucket).is_none_or(|lead| lead.epoch != self.site.epoch)
     }
 }
 
-impl State {
+impl InstanceState {
     pub(super) fn heap_bytes(&self, settings: &Settings) -> usize {
         match &self.phase {
             Phase::Loading(loading) => loading.heap_bytes(),
             Phase::Creating(..) => 0,
-            Phase::Running(running) => room::heap_bytes(settings, &running.group) + running.jobs.trail.heap_bytes(),
+            Phase::Running(running) => heap_bytes(settings, &running.group) + running.jobs.trail.heap_bytes(),
             Phase::Removing(_) => self.ended.as_ref().map_or(0, |ended| ended.heap_bytes),
         }
     }
@@ -140,7 +142,7 @@ impl State {
     pub(super) fn handle_delivery(&mut self, cx: &mut Context<'_>, id: Ticket, delivery: Result<Bytes, Refusal>) {
         match &mut self.phase {
             Phase::Creating(running, creation) => creation.handle_delivery(cx, running, delivery),
-            Phase::Running(running) if running.source.id() == Some(id) => running.handle_delivery(cx, delivery),
+            Phase::Running(running) if running.reader.id() == Some(id) => running.handle_delivery(cx, delivery),
             Phase::Running(running) => self.changes.handle_delivery(cx, running, id, delivery),
             Phase::Loading(_) | Phase::Removing(_) => {}
         }
@@ -162,7 +164,7 @@ impl State {
             running.group.save_soon();
         } else if running.group.is_stored() {
             // Only a cursor passes a pinned message that the group skips.
-            running.source.ask_cursors(cx);
+            running.reader.ask_cursors(cx);
         }
     }
 
@@ -181,7 +183,7 @@ impl State {
     /// Does everything that the group can do now. Returns the time of its next turn.
     ///
     /// # Errors
-    /// The slot must end, and its calls get this refusal.
+    /// The instance must end, and its calls get this refusal.
     pub(super) fn turn(&mut self, cx: &mut Context<'_>) -> Result<Timestamp, Refusal> {
         self.phase = match &mut self.phase {
             Phase::Loading(loading) => match loading.turn(cx, &mut self.waiting)? {
@@ -281,7 +283,7 @@ fn run(
         };
         let served = allowed.and_then(|()| match asked {
             Asked::Join(joining) => member::join(cx, &mut running.group, &mut running.seats, call, joining),
-            Asked::Change(change) if change.kind == Kind::Delete => {
+            Asked::Change(change) if change.kind == ChangeKind::Delete => {
                 check_group_access(cx, change.rights.as_ref(), &mut running.group)?;
                 if deleting.is_some() {
                     return Err(cx.refusal(ErrorCode::NotReady, "the group is being deleted already"));

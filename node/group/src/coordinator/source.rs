@@ -10,7 +10,7 @@ use broky_records::Action;
 use super::action::Ticket;
 use super::admission::Need;
 use super::context::Context;
-use super::deliveries::Taken;
+use super::deliveries::DeliverySummary;
 use crate::group::Group;
 use crate::options::{Options, Start};
 use crate::progress::Set;
@@ -21,7 +21,7 @@ const REOPEN_PERIOD: Duration = Duration::from_millis(100);
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub(super) struct Source {
+pub(super) struct LogReader {
     /// `None` while the group has no subscription.
     id: Option<Ticket>,
     /// Whether an [`Action::Read`] waits for its delivery.
@@ -53,7 +53,7 @@ enum Permit {
     },
 }
 
-impl Source {
+impl LogReader {
     pub(super) fn id(&self) -> Option<Ticket> {
         self.id
     }
@@ -101,12 +101,12 @@ impl Source {
         }
     }
 
-    pub(super) fn note_delivery(&mut self, now: Timestamp, taken: &Taken) {
+    pub(super) fn note_delivery(&mut self, now: Timestamp, summary: &DeliverySummary) {
         self.is_reading = false;
         let is_first = !std::mem::replace(&mut self.has_begun, true);
         match &mut self.behind {
-            Some(behind) if is_first => behind.clone_from(&taken.cursors),
-            Some(behind) if taken.is_at_end => behind.subtract(&taken.cursors),
+            Some(behind) if is_first => behind.clone_from(&summary.cursors),
+            Some(behind) if summary.is_at_end => behind.subtract(&summary.cursors),
             Some(_) | None => {}
         }
         self.behind.take_if(|behind| behind.is_empty());

@@ -136,7 +136,7 @@ impl Loading {
         let mut running = Box::new(Running::new(Group::new(cx.clock, cx.site.epoch, options), Positions::default()));
         running.group.set_zones(cx.host.zones());
         cx.observe(Step::Started(&found), &running.group);
-        running.source.open_at(cx, running.group.options(), start);
+        running.reader.open_at(cx, running.group.options(), start);
         let remains = found.into_iter().map(|record| record.name).collect();
         Started::New(running, Creation { until: self.until, reports_loss, remains, result: None })
     }
