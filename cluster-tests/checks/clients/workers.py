@@ -48,7 +48,7 @@ STALL_SECONDS = 7
 # A coordinator that has just stalled does not take a cut connection for a crash, and a lease then keeps its deadline. So on a
 # busy host, a scenario with a crash needs a deadline that it can await.
 FALLBACK_MS = 20_000
-# The shortest such stall (node/group/src/coordinator/pauses.rs).
+# The shortest such stall (node/group/src/coordinator/calls/pauses.rs).
 EXCUSING_STALL_SECONDS = 0.5
 LINK_BYTES_PER_SECOND = 100_000
 # More scenarios at once would starve the nodes on a small host.

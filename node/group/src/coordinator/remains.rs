@@ -11,11 +11,10 @@ use broky_proto::wire::{Fields, Terms, stored_messages};
 use broky_records::ShardView;
 use bytes::Bytes;
 
-use super::context::refusal;
-use super::definition::definition;
-use super::partition::partition_of;
-use super::records::Records;
 use crate::clock::Clock;
+use crate::coordinator::driver::refusal;
+use crate::coordinator::requests::definition;
+use crate::coordinator::storage::{Records, partition_of};
 use crate::group::Group;
 use crate::jobs::Incoming;
 use crate::options::{GroupName, Options};
