@@ -19,13 +19,18 @@ fn modules_of_group_import_only_lower_ones() {
 }
 
 #[test]
+fn modules_of_coordinator_import_only_lower_ones() {
+    assert_documented_order("node/group/src/coordinator", "mod.rs");
+}
+
+#[test]
 fn modules_of_shard_import_only_lower_ones() {
-    assert_documented_order("node/shard/src");
+    assert_documented_order("node/shard/src", "lib.rs");
 }
 
 #[test]
 fn modules_of_node_import_only_lower_ones() {
-    assert_documented_order("node/src");
+    assert_documented_order("node/src", "lib.rs");
 }
 
 #[test]
@@ -45,9 +50,9 @@ enum Tests {
     Exempt,
 }
 
-/// Takes the order from the table in a crate's `lib.rs`.
-fn assert_documented_order(folder: &str) {
-    let docs = std::fs::read_to_string(root().join(folder).join("lib.rs")).unwrap();
+/// Takes the order from the table in one file of the folder.
+fn assert_documented_order(folder: &str, file: &str) {
+    let docs = std::fs::read_to_string(root().join(folder).join(file)).unwrap();
     let order = docs.lines().filter_map(|line| line.strip_prefix("//! | `")?.split('`').next());
     assert_order(folder, order, Tests::Checked);
 }
