@@ -3,7 +3,6 @@
 use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, OnceLock};
 use std::task::Context;
-use std::time::Duration;
 
 use atomic_refcell::AtomicRefCell;
 use broky_net::http2::WindowBudget;
@@ -26,8 +25,6 @@ use crate::facts::shortages::Cause;
 use crate::memory::clients::{Charge, ClientMemory, Purpose};
 use crate::threads::{Flag, Task, give_way, spawn};
 
-/// How often a worker checks whether the node has reloaded the access file.
-const USERS_PERIOD: Duration = Duration::from_secs(1);
 /// The memory of any call, as measured.
 const CALL_BYTES: usize = 6 << 10;
 /// A step of a report visits this many places in the table of connections.
@@ -139,7 +136,7 @@ impl Clients {
     }
 
     /// Closes the connections of removed users, and of users with new permissions. Their clients connect again.
-    fn cut_changed_users(&self) {
+    pub(super) fn cut_changed_users(&self) {
         for (_, connection) in self.connections.borrow().iter() {
             if connection.logins.borrow_mut().has_changed(&self.access) {
                 connection.task.get().into_iter().for_each(Task::abort);
@@ -165,22 +162,6 @@ impl Clients {
 }
 
 impl Worker {
-    /// Closes the connections of removed or changed users after each reload of the access file. Passes the users'
-    /// limits for retained values to the shard.
-    pub(super) async fn keep_checking_users(self: Arc<Self>) {
-        let mut version = self.clients.access.version();
-        self.shard.write().set_quotas(self.clients.access.quotas());
-        while self.clients.access.can_change() {
-            tokio::time::sleep(USERS_PERIOD).await;
-            let newest = self.clients.access.version();
-            if std::mem::replace(&mut version, newest) != newest {
-                self.clients.cut_changed_users();
-                super::Mqtt::of(&self).tell(broky_mqtt::Broker::handle_users);
-                self.shard.write().set_quotas(self.clients.access.quotas());
-            }
-        }
-    }
-
     /// Closes a connection for an operator. Returns whether this worker has it.
     pub(super) async fn close_connection(self: Arc<Self>, wanted: PublicId) -> bool {
         let mut is_found = false;

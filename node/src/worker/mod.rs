@@ -48,16 +48,15 @@ mod subscriptions;
 mod surroundings;
 #[cfg(test)]
 mod testing;
+mod timers;
 
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Poll;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use broky_control::ClusterTime;
 use broky_host::worker::OwnerTicket;
-use broky_proto::time::PushTime;
 use broky_shard::{Outbox, Shard, ShardId};
 use tokio::sync::Notify;
 
@@ -92,8 +91,7 @@ use self::peer::replicate::Replication;
 use crate::allowances::Allowances;
 use crate::facts::Facts;
 use crate::facts::shortages::Cause;
-use crate::memory::process::Guard;
-use crate::threads::{Cell, give_way};
+use crate::threads::Cell;
 use connection::{Clients, ConnectionId};
 use groups::{Groups, ResponseReceiver};
 use mqtt::Mqtt;
@@ -231,61 +229,6 @@ impl Worker {
         self.resume_ticks();
     }
 
-    /// Evicts history whenever the rest of the process needs its memory.
-    async fn keep_giving_room(self: Arc<Self>) {
-        let Some(guard) = Guard::get() else { return };
-        let mut lowered = guard.watch();
-        while lowered.changed().await.is_ok() {
-            while self.act(Shard::give_room) {
-                // The allocator keeps the arenas that a step has freed.
-                guard.check();
-                give_way().await;
-            }
-        }
-    }
-
-    /// Frees and announces retained values when they expire, and evicts those that must give way. Otherwise they would keep
-    /// other shards from storing theirs.
-    async fn keep_expiring(self: Arc<Self>) {
-        loop {
-            let now = self.cluster_time.now_ns();
-            let time = PushTime { unix_ns: now_unix_ns(), cluster_ns: now };
-            let Some(next) = self.drive(|core, node, out| core.expire_values(node, time, out)) else {
-                self.has_expiring_values.notified().await;
-                continue;
-            };
-            if next < now {
-                give_way().await;
-                continue;
-            }
-            let pause = Duration::from_nanos(next.saturating_sub(now).try_into().unwrap_or_default());
-            tokio::time::sleep(pause.clamp(EXPIRY_PAUSE_MIN, EXPIRY_PAUSE_MAX)).await;
-        }
-    }
-
-    /// Flushes whenever that is due.
-    async fn keep_flushing(self: Arc<Self>) {
-        poll_fn(|cx| {
-            if self.shard.take_flush_request(cx) {
-                self.flush();
-            }
-            Poll::Pending
-        })
-        .await
-    }
-
-    /// Sends regular heartbeats to the subscriptions. Each round wakes only one part of the subscriptions, so that the
-    /// node does not send all heartbeats at once.
-    async fn keep_heartbeats(self: Arc<Self>) {
-        loop {
-            if self.shard.read().subscriptions() + self.shard.read().delivery().subscriptions() == 0 {
-                self.readers.opened.notified().await;
-            }
-            tokio::time::sleep(HEARTBEAT_PERIOD / HEARTBEAT_PARTS).await;
-            self.act(Shard::handle_heartbeat);
-        }
-    }
-
     /// Carries out the effects of a step.
     fn dispatch(self: &Arc<Self>, mut effects: Box<Effects>) {
         let Effects { shard: outbox, woken_sources, answers, to_forwarders, forwards, .. } = &mut *effects;
@@ -333,16 +276,6 @@ impl Worker {
         }
     }
 }
-
-/// In each period of this length, every subscription gets at least one frame from its node.
-const HEARTBEAT_PERIOD: Duration = Duration::from_millis(900);
-#[expect(clippy::cast_possible_truncation, reason = "a small constant")]
-const HEARTBEAT_PARTS: u32 = broky_delivery::HEARTBEAT_SLOTS as u32;
-
-/// The shortest and the longest pause between two searches for expired values. A newer value may expire sooner than all
-/// known ones.
-const EXPIRY_PAUSE_MIN: Duration = Duration::from_millis(10);
-const EXPIRY_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Empties a list of actions. Most lists are empty, and then cost less than with `drain` alone.
 #[inline]

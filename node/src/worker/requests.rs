@@ -186,21 +186,6 @@ impl Worker {
         let id = self.pass_on(|core, node, out| core.push(node, request, push, caller, out));
         PushTicket::new(self, id, is_silent)
     }
-
-    /// Resends messages once the new leader of their vbucket is known. When a message's deadline passes first, the
-    /// router gives up, and reports the failure in the request's outcome.
-    pub(super) async fn keep_rerouting(self: Arc<Self>) {
-        loop {
-            let next = self.shard.core().router().next_timeout();
-            match next {
-                None => self.pushes.rerouting.notified().await,
-                Some(at) => {
-                    tokio::time::sleep(at.since(self.peers.now()).max(REROUTE_MIN)).await;
-                    self.pass_on(|core, node, out| core.handle_timeout(node, out));
-                }
-            }
-        }
-    }
 }
 
 /// The memory of the rejection or the position of one message.
@@ -210,9 +195,6 @@ const ANSWER_BYTES: usize = 96;
 const ROUTED_BYTES: usize = 256;
 /// With shorter messages on average, a request takes far more memory than its traffic shows.
 const DENSE_BYTES: usize = 16;
-
-/// The shortest pause between two attempts to resend messages.
-const REROUTE_MIN: Duration = Duration::from_millis(1);
 
 /// A read outlasts a failover. It ends before a client's own limit of 5 s, so that the client learns the reason.
 const READ_TIMEOUT: Duration = Duration::from_secs(4);

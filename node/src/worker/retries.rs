@@ -1,9 +1,7 @@
-//! A worker's part in safe retries: the steps of the retry window, and the time around an upgrade from 0.7.0.
+//! Keeps retries safe in the time around an upgrade from 0.7.0.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use broky_replication::retry_window_step;
 use broky_ring::level::Level;
 use broky_ring::lineage::founded_at;
 
@@ -68,13 +66,6 @@ impl Worker {
         }
         let is_recent = |at: Instant| task_time().saturating_duration_since(at) < REMEMBERED_FOR;
         self.last_older.at.get().is_some_and(is_recent).then_some(OlderRetries::Remembered)
-    }
-
-    pub(super) async fn keep_aging_retries(self: Arc<Self>) {
-        loop {
-            tokio::time::sleep(retry_window_step()).await;
-            self.act(|shard, out| shard.age_retries(out));
-        }
     }
 }
 

@@ -24,7 +24,6 @@ pub(crate) mod relay_bodies;
 pub(crate) mod relays;
 pub(crate) mod replicate;
 pub(crate) mod shared;
-mod ticks;
 
 use broky_net::http2::{Window, WindowBudget};
 

@@ -54,8 +54,8 @@ pub(crate) struct Peers {
     /// Whether `Worker::keep_ticking` sleeps longer than usual, because the shard is idle.
     pub(crate) is_idle: Flag,
     /// Wakes `Worker::keep_noticing` when the high watermark has moved.
-    pub(super) has_late_notices: Notify,
-    pub(super) dialler: Dialler,
+    pub(crate) has_late_notices: Notify,
+    pub(crate) dialler: Dialler,
     pub(super) shared: SharedLinks,
     pub(crate) windows: WindowBudget,
     pub(crate) notices: Notices,
@@ -94,7 +94,7 @@ impl Peers {
         self.time_of(task_time())
     }
 
-    pub(super) fn time_of(&self, at: Instant) -> Timestamp {
+    pub(crate) fn time_of(&self, at: Instant) -> Timestamp {
         self.clock.time_of(at)
     }
 
