@@ -16,13 +16,12 @@ use std::time::{Duration, Instant};
 
 use broky_host::worker::Steps;
 use broky_proto::wire::Push;
-use broky_shard::{PushSteps, ShardId};
+use broky_shard::{PushSteps, ShardConfig, ShardId};
 use futures_util::FutureExt as _;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
-use super::requests::Pushes;
-use super::{ToWorker, Worker};
-use crate::threads::{give_way, spawn, task_time};
+use super::{Inboxes, OwnShard};
+use crate::threads::{Cell, give_way, task_time};
 
 /// Work is counted in small messages. So many bytes count as one.
 const WORK_BYTES: usize = 128;
@@ -58,6 +57,13 @@ pub(crate) struct Intake {
     notes_from: Option<Instant>,
     /// Closes when the shards have taken the latest bulk.
     taken: Option<oneshot::Receiver<()>>,
+}
+
+/// Chooses the sizes and the times of the steps of a worker's bulk.
+pub(super) struct Pacer {
+    small_traffic: SmallTraffic,
+    /// Before this time, bulk does not wait for room.
+    waits_for_room_from: Cell<Instant>,
 }
 
 impl SmallTraffic {
@@ -133,70 +139,63 @@ impl Intake {
     }
 }
 
-impl Worker {
-    /// Hands out a request in a task of its own, so that each message gets an outcome even when the call ends.
-    pub(super) fn hand_out_bulk(self: &Arc<Self>, mut steps: Steps, guard: oneshot::Sender<()>) {
-        let worker = self.clone();
-        spawn(async move {
-            let mut waited = Duration::ZERO;
-            let mut patience = ROOM_WAIT_MAX;
-            while let Some(step) = steps.take(worker.step_work(waited)) {
-                worker.until_room(&mut patience).await;
-                let begun = Instant::now();
-                give_way().await;
-                let owners = worker.owners_of(&step);
-                worker.pass_on(|core, node, out| core.push_step(node, &mut steps, step, out));
-                worker.until_taken(&owners).await;
-                waited = begun.elapsed();
-            }
-            drop(guard);
-        });
+impl Pacer {
+    pub(super) fn new(small_traffic: SmallTraffic) -> Self {
+        Self { small_traffic, waits_for_room_from: Cell::new(Instant::now()) }
+    }
+
+    /// Passes all steps of a request to `push_step`.
+    pub(super) async fn run(
+        &self,
+        shard: &OwnShard,
+        inboxes: &Inboxes,
+        mut steps: Steps,
+        push_step: impl Fn(&mut Steps, Push),
+    ) {
+        let mut waited = Duration::ZERO;
+        let mut patience = ROOM_WAIT_MAX;
+        while let Some(step) = steps.take(self.step_work(waited)) {
+            self.until_room(shard, &mut patience).await;
+            let begun = Instant::now();
+            give_way().await;
+            let owners = owners_of(shard.read().config(), &step);
+            push_step(&mut steps, step);
+            inboxes.until_taken(|number| owners.get(number) == Some(&true)).await;
+            waited = begun.elapsed();
+        }
     }
 
     /// Subtracts the time of its wait from `patience`.
-    async fn until_room(&self, patience: &mut Duration) {
-        let Pushes { small_traffic, waits_for_room_from, .. } = &self.pushes;
-        while self.shard.read().config().memory.is_short_of_room()
-            && small_traffic.is_present()
-            && waits_for_room_from.get() <= Instant::now()
+    async fn until_room(&self, shard: &OwnShard, patience: &mut Duration) {
+        while shard.read().config().memory.is_short_of_room()
+            && self.small_traffic.is_present()
+            && self.waits_for_room_from.get() <= Instant::now()
         {
             let begun = Instant::now();
             tokio::time::sleep(ROOM_PERIOD).await;
             *patience = patience.saturating_sub(begun.elapsed());
             if patience.is_zero() {
-                waits_for_room_from.set(Instant::now() + ROOM_WAIT_PAUSE);
+                self.waits_for_room_from.set(Instant::now() + ROOM_WAIT_PAUSE);
             }
         }
     }
 
     fn step_work(&self, waited: Duration) -> usize {
-        if !self.pushes.small_traffic.is_present() {
+        if !self.small_traffic.is_present() {
             return usize::MAX;
         }
         STEP_WORK * periods_in(waited)
     }
+}
 
-    /// For each shard, whether it owns a message.
-    fn owners_of(&self, push: &Push) -> Vec<bool> {
-        let shard = self.shard.read();
-        let config = shard.config();
-        let mut owners = vec![false; config.shards.into()];
-        for entry in &push.entries {
-            let owner = ShardId::of(config.vbuckets.vbucket_of(entry.token), config.shards);
-            owners.get_mut(usize::from(owner.0)).into_iter().for_each(|is_owner| *is_owner = true);
-        }
-        owners
+/// For each shard, whether it owns a message.
+fn owners_of(config: &ShardConfig, push: &Push) -> Vec<bool> {
+    let mut owners = vec![false; config.shards.into()];
+    for entry in &push.entries {
+        let owner = ShardId::of(config.vbuckets.vbucket_of(entry.token), config.shards);
+        owners.get_mut(usize::from(owner.0)).into_iter().for_each(|is_owner| *is_owner = true);
     }
-
-    /// Waits until these shards have handled all earlier posts of this worker, or have stopped.
-    pub(super) async fn until_taken(&self, owners: &[bool]) {
-        let (marker, mut dropped) = mpsc::unbounded_channel();
-        for (inbox, _) in self.inboxes.iter().zip(owners).filter(|(_, is_owner)| **is_owner) {
-            let _ = inbox.send(ToWorker::Marker(marker.clone()));
-        }
-        drop(marker);
-        dropped.recv().await;
-    }
+    owners
 }
 
 /// The number of [`STEP_PERIOD`]s in a wait, but at least one.

@@ -159,41 +159,26 @@ impl Clients {
             task.abort();
         }
     }
-}
 
-impl Worker {
     /// Closes a connection for an operator. Returns whether this worker has it.
-    pub(super) async fn close_connection(self: Arc<Self>, wanted: PublicId) -> bool {
+    pub(super) async fn close(&self, wanted: PublicId) -> bool {
         let mut is_found = false;
         let close = |Listed { id, address, user, label, .. }: Listed<'_>| {
             if label.id == wanted {
                 let user = user.map(User::full_name);
                 tracing::info!(client = ?address, user, name = label.name(), "an operator closes a connection");
-                self.clients.cut(id);
+                self.cut(id);
                 is_found = true;
             }
         };
-        self.clients.visit(close).await;
+        self.visit(close).await;
         is_found
     }
+}
 
-    /// Lets `gateway` serve a client's connection until it ends.
-    pub(super) fn serve(self: &Arc<Self>, gateway: Arc<impl Gateway>, stream: TcpStream, permit: Permit) {
-        let connection = self.connect(stream.peer_addr().ok());
-        let id = connection.id;
-        let state = connection.state.clone();
-        let worker = self.clone();
-        let task = spawn(async move {
-            let _guard = OnDrop(|| drop(worker.clients.connections.borrow_mut().try_remove(id.0)));
-            give_way().await;
-            let Ok(stream) = tokio::net::TcpStream::from_std(stream) else { return };
-            gateway.serve(connection, stream, permit).await;
-        });
-        state.task.get_or_init(|| task);
-    }
-
+impl Connection {
     /// Registers a new connection of the client at this address.
-    pub(super) fn connect(self: &Arc<Self>, client: Option<SocketAddr>) -> Connection {
+    pub(super) fn open(worker: &Arc<Worker>, client: Option<SocketAddr>) -> Self {
         let state = Arc::new(State {
             task: OnceLock::new(),
             client,
@@ -201,16 +186,28 @@ impl Worker {
             logins: AtomicRefCell::default(),
             logging_in: Mutex::default(),
             label: AtomicRefCell::new(Label::new()),
-            gauge: Arc::new(Gauge::new(self.clients.load.clone())),
+            gauge: Arc::new(Gauge::new(worker.clients.load.clone())),
             is_dismissed: Flag::default(),
             dismissal: AtomicWaker::new(),
         });
-        let id = ConnectionId(self.clients.connections.borrow_mut().insert(state.clone()));
-        Connection { worker: self.clone(), id, state, refusal: None }
+        let id = ConnectionId(worker.clients.connections.borrow_mut().insert(state.clone()));
+        Self { worker: worker.clone(), id, state, refusal: None }
     }
-}
 
-impl Connection {
+    /// Lets `gateway` serve this connection until it ends.
+    pub(super) fn serve(self, gateway: Arc<impl Gateway>, stream: TcpStream, permit: Permit) {
+        let id = self.id;
+        let state = self.state.clone();
+        let worker = self.worker.clone();
+        let task = spawn(async move {
+            let _guard = OnDrop(|| drop(worker.clients.connections.borrow_mut().try_remove(id.0)));
+            give_way().await;
+            let Ok(stream) = tokio::net::TcpStream::from_std(stream) else { return };
+            gateway.serve(self, stream, permit).await;
+        });
+        state.task.get_or_init(|| task);
+    }
+
     /// The client's address. `None` when the system does not report it.
     pub(crate) fn client(&self) -> Option<SocketAddr> {
         self.state.client
@@ -348,7 +345,7 @@ impl Connection {
 
     /// Waits until the next subscription of an ended connection may close.
     pub(crate) async fn pace_closing(&self) {
-        self.worker.pace_subscription().await;
+        self.worker.openings.pace(&self.worker.inboxes).await;
     }
 
     /// Whether the node has sent a call of this connection away, so that the client must connect again.

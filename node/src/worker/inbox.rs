@@ -8,6 +8,7 @@ use broky_control::DataConnection;
 use broky_delivery::DeliveryStats;
 use broky_group::{Deletion, First, GroupName, GroupReport, Options};
 use broky_host::group::limits_in_shares;
+use broky_host::shard_view::MappedShard;
 use broky_net::port::Permit;
 use broky_proto::error::Refusal;
 use broky_proto::id::{Lineage, Offset, ProducerId, VBucketId};
@@ -21,12 +22,13 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::mqtt::Mqtt;
 use super::progress::{PartReports, Question};
+use super::publish::publish;
 use super::search::{Search, Searched};
 use super::session::CopiesAsked;
 use super::slice::TimeSlice;
 use super::{
-    Gateway, Groups, Lag, LoadReport, MemberCall, PublicId, ReaderReport, Recovery, Selection, Sought, StreamProgress,
-    Worker,
+    Connection, Gateway, Groups, Lag, LoadReport, MemberCall, PublicId, ReaderReport, Recovery, Selection, Sought,
+    StreamProgress, Worker,
 };
 use crate::helpers::latency::Timings;
 use crate::helpers::words::shutting_down;
@@ -209,7 +211,9 @@ impl Worker {
         let mut slice = TimeSlice::default();
         loop {
             match inbox.next().await {
-                ToWorker::Connection { stream, permit } => self.serve(gateway.clone(), stream, permit),
+                ToWorker::Connection { stream, permit } => {
+                    Connection::open(self, stream.peer_addr().ok()).serve(gateway.clone(), stream, permit)
+                }
                 ToWorker::Post(post) => self.take_post(post),
                 ToWorker::Map(map) => self.take_map(map),
                 ToWorker::CutOff(reach) => self.note_cut_off(reach),
@@ -217,7 +221,7 @@ impl Worker {
                 ToWorker::Peer(connection) => self.serve_peer(connection),
                 ToWorker::Member(call) => Groups::of(self).serve(call),
                 ToWorker::MqttLink(call) => Mqtt::of(self).accept(call),
-                ToWorker::StreamProgress(reports) => self.take_progress(reports),
+                ToWorker::StreamProgress(reports) => StreamProgress::record(reports, &self.shard.read(), &self.readers),
                 // Sending an answer fails only when the asking task has timed out.
                 ToWorker::Parts(question, answer) => drop(answer.send(question.answer(&self.shard.read()))),
                 ToWorker::Stats(answer) => reply(answer, self.clone().stats()),
@@ -232,17 +236,37 @@ impl Worker {
                         saved_size,
                     });
                 }
-                ToWorker::Recovery(answer) => drop(answer.send(self.recovery())),
+                ToWorker::Recovery(answer) => {
+                    drop(answer.send(self.recoveries.report(&self.shard.read(), &self.peers.map())))
+                }
                 ToWorker::Logs(answer) => drop(answer.send(self.logs())),
-                ToWorker::Copies(asked, answer) => drop(answer.send(self.copies(asked))),
+                ToWorker::Copies(asked, answer) => {
+                    let mapped = MappedShard(&self.shard.read(), &self.peers.map());
+                    let _ = answer.send(asked.answer(&mapped, &self.clients.access, self.cluster_time.now_ns()));
+                }
                 ToWorker::Load(selection, answer) => reply(answer, self.clone().report_load(selection)),
-                ToWorker::CloseConnection(id, answer) => reply(answer, self.clone().close_connection(id)),
-                ToWorker::Search(search, answer) => reply(answer, self.clone().search(search)),
-                ToWorker::Readers(asked, answer) => reply(answer, self.clone().report_readers(asked)),
+                ToWorker::CloseConnection(id, answer) => {
+                    let worker = self.clone();
+                    reply(answer, async move { worker.clients.close(id).await });
+                }
+                ToWorker::Search(search, answer) => {
+                    let worker = self.clone();
+                    reply(answer, async move { search.run(&worker.shard, worker.cluster_time.now_ns()).await });
+                }
+                ToWorker::Readers(asked, answer) => {
+                    let worker = self.clone();
+                    reply(answer, async move { worker.survey().report_readers(&worker.clients, asked).await });
+                }
                 ToWorker::Groups { is_running, answer } => reply(answer, Groups::of(self).report(is_running)),
                 ToWorker::DeleteGroup { group, answer } => Groups::of(self).delete(&group, answer),
                 ToWorker::AskGroup { request, answer } => reply(answer, Groups::of(self).ask(*request)),
-                ToWorker::Responders(sought, answer) => drop(answer.send(self.time_without_responder(&sought))),
+                ToWorker::Responders(sought, answer) => {
+                    let _ = answer.send(sought.time_without_responder(
+                        &self.shard.read(),
+                        &self.peers.map(),
+                        &self.departed,
+                    ));
+                }
                 ToWorker::MqttSessions(selection, max, answer) => {
                     reply(answer, Mqtt::of(self).sessions(selection, max))
                 }
@@ -262,7 +286,10 @@ impl Worker {
                     drop(answer.send(Groups::of(self).floors(&ends, is_urgent)))
                 }
                 ToWorker::Floors(floors) => self.act(|shard, out| shard.handle_floors(&floors, out)),
-                ToWorker::Publish(request) => drop(spawn(self.clone().publish(request))),
+                ToWorker::Publish(request) => {
+                    let worker = self.clone();
+                    spawn(publish(request, move |request| worker.push(request)));
+                }
                 ToWorker::ForgetFailures(producer) => self.shard.core_mut().forget_failures(producer),
                 ToWorker::Stop => return,
             }
@@ -306,6 +333,28 @@ impl Worker {
         if is_traffic { self.pass_on(|core, node, out| core.act(node, out, pass)) } else { self.act(pass) }
     }
 
+    /// Reports the load, and starts or prolongs its measurement.
+    pub(super) async fn report_load(self: Arc<Self>, selection: Arc<Selection>) -> LoadReport {
+        if self.clients.load.ask() {
+            let worker = self.clone();
+            spawn(async move { worker.clients.load.measure(&worker.shard, &worker.clients.access).await });
+        }
+        self.clients.load.report(&self.clients, &selection).await
+    }
+
+    /// Like [`Survey::lag`](super::progress::Survey::lag), but returns the previous result after a second. Its steps wait behind those of resuming readers, and
+    /// the metrics must still answer.
+    async fn recent_lag(self: &Arc<Self>) -> Lag {
+        let (guard, done) = oneshot::channel::<()>();
+        let worker = self.clone();
+        spawn(async move {
+            worker.readers.lag.set(worker.survey().lag().await);
+            drop(guard);
+        });
+        let _ = tokio::time::timeout(Duration::from_secs(1), done).await;
+        self.readers.lag.get()
+    }
+
     fn logs(&self) -> Vec<HeldLog> {
         let shard = self.shard.read();
         let held = |vbucket| {
@@ -331,8 +380,8 @@ impl Worker {
 
     async fn stats(self: Arc<Self>) -> WorkerStats {
         let lag = self.recent_lag().await;
-        let recovery = self.recovery();
         let shard = self.shard.read();
+        let recovery = self.recoveries.report(&shard, &self.peers.map());
         WorkerStats {
             shard: shard.stats(),
             delivery: shard.delivery_stats(),

@@ -8,8 +8,8 @@
 //! The worker's [core](broky_host::worker) decides about requests, messages and subscriptions. The worker drives it: it passes
 //! events to the core, and carries out the effects ([`Worker::dispatch`]).
 //!
-//! A worker consists of components. Each has its own file, and only the code in that file can change its fields. The
-//! methods of [`Worker`] are the steps that need several components, or that start tasks.
+//! A worker consists of components. Each has its own file, and its methods borrow only the other components that they need. A
+//! step of the core can have an effect on any component. So the code that runs such steps is in methods of [`Worker`].
 //!
 //! Clients reach a worker through a [`Session`], other threads through its [`Inbox`], and other nodes through [`peer`].
 //!
@@ -21,6 +21,7 @@ mod errands;
 mod excerpt;
 mod groups;
 mod inbox;
+mod inboxes;
 mod label;
 mod life;
 mod load;
@@ -91,14 +92,15 @@ use self::peer::replicate::Replication;
 use crate::allowances::Allowances;
 use crate::facts::Facts;
 use crate::facts::shortages::Cause;
-use crate::threads::Cell;
 use connection::{Clients, ConnectionId};
 use groups::{Groups, ResponseReceiver};
+use inboxes::Inboxes;
 use mqtt::Mqtt;
 pub(crate) use mqtt::Traffic as MqttTraffic;
 use openings::Openings;
 use own_shard::{Core, Effects, OwnShard, Stepped};
 use readers::Readers;
+use recovery::Recoveries;
 use requests::Pushes;
 use responders::Departed;
 use surroundings::{Clock, Surroundings};
@@ -106,21 +108,19 @@ use surroundings::{Clock, Surroundings};
 /// The state of a worker.
 struct Worker {
     shard: OwnShard,
-    /// The inboxes of all workers, including this one.
-    inboxes: Vec<Inbox>,
+    inboxes: Inboxes,
     clients: Clients,
     pushes: Pushes,
     readers: Readers,
     openings: Arc<Openings>,
-    peers: Peers,
+    peers: Arc<Peers>,
     replication: Replication,
     forwards: Forwards,
     relays: Relays,
     groups: Groups,
     mqtt: Mqtt,
     departed: Departed,
-    /// The sums of the recoveries that the shard has reported as finished.
-    recovered: Cell<Recovered>,
+    recoveries: Recoveries,
     last_older: retries::LastOlder,
     facts: Arc<Facts>,
     allowances: Arc<Allowances>,
@@ -133,12 +133,12 @@ struct Worker {
 impl Worker {
     fn new(config: &WorkerConfig, mut shard: Shard, out: Outbox) -> Self {
         let clock = Clock::start();
-        let peers = Peers::new(config, clock);
+        let peers = Arc::new(Peers::new(config, clock));
         // Timeouts can begin before the first tick.
         shard.handle_time(peers.now());
         Self {
             shard: OwnShard::new(shard, out, Surroundings::new(config, clock)),
-            inboxes: config.inboxes.clone(),
+            inboxes: Inboxes::new(config),
             clients: Clients::new(config),
             pushes: Pushes::new(config),
             readers: Readers::default(),
@@ -150,7 +150,7 @@ impl Worker {
             groups: Groups::new(config),
             mqtt: Mqtt::new(config),
             departed: Departed::default(),
-            recovered: Cell::new(Recovered::default()),
+            recoveries: Recoveries::default(),
             last_older: retries::LastOlder::new(config),
             facts: config.facts.clone(),
             allowances: config.allowances.clone(),

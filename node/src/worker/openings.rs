@@ -10,47 +10,45 @@ use std::time::Instant;
 
 use tokio::sync::Semaphore;
 
-use super::Worker;
-use super::bulk::periods_in;
+use super::Inboxes;
+use super::bulk::{SmallTraffic, periods_in};
 use crate::threads::{give_way, spawn};
 
 /// The permits of a node.
 pub(super) struct Openings {
     permits: Semaphore,
     is_refilling: AtomicBool,
+    small_traffic: SmallTraffic,
 }
 
 impl Openings {
-    pub(super) fn new() -> Self {
-        Self { permits: Semaphore::new(1), is_refilling: false.into() }
+    pub(super) fn new(small_traffic: SmallTraffic) -> Self {
+        Self { permits: Semaphore::new(1), is_refilling: false.into(), small_traffic }
     }
-}
 
-impl Worker {
     /// Waits until a subscription may open or close.
-    pub(super) async fn pace_subscription(self: &Arc<Self>) {
+    pub(super) async fn pace(self: &Arc<Self>, inboxes: &Inboxes) {
         give_way().await;
-        if self.inboxes.len() > 1 && self.pushes.small_traffic.is_present() {
-            Box::pin(self.take_opening()).await;
+        if inboxes.len() > 1 && self.small_traffic.is_present() {
+            Box::pin(self.take(inboxes)).await;
         }
     }
 
-    async fn take_opening(self: &Arc<Self>) {
-        let Ok(permit) = self.openings.permits.acquire().await else { unreachable!("the semaphore never closes") };
+    async fn take(self: &Arc<Self>, inboxes: &Inboxes) {
+        let Ok(permit) = self.permits.acquire().await else { unreachable!("the semaphore never closes") };
         permit.forget();
-        if self.openings.permits.available_permits() == 0 && !self.openings.is_refilling.swap(true, SeqCst) {
-            spawn(self.clone().refill_openings());
+        if self.permits.available_permits() == 0 && !self.is_refilling.swap(true, SeqCst) {
+            spawn(self.clone().refill(inboxes.clone()));
         }
     }
 
     /// A longer wait gives more permits, so that a flood of small pushes cannot starve the subscriptions.
-    async fn refill_openings(self: Arc<Self>) {
+    async fn refill(self: Arc<Self>, inboxes: Inboxes) {
         let begun = Instant::now();
         give_way().await;
-        let shards = self.shard.read().config().shards;
-        self.until_taken(&vec![true; shards.into()]).await;
-        self.openings.is_refilling.store(false, SeqCst);
-        self.openings.permits.add_permits(1 + periods_in(begun.elapsed()));
+        inboxes.until_taken_by_shards().await;
+        self.is_refilling.store(false, SeqCst);
+        self.permits.add_permits(1 + periods_in(begun.elapsed()));
     }
 }
 
@@ -67,9 +65,9 @@ mod tests {
     #[tokio::test(flavor = "local")]
     async fn crowd_waits_for_the_shards_and_survives_cancelled_openings() {
         let worker = found(&mut ClusterState::new(), Access::open());
-        assert_eq!((0..1_000).filter_map(|_| worker.take_opening().now_or_never()).count(), 1);
+        assert_eq!((0..1_000).filter_map(|_| worker.openings.take(&worker.inboxes).now_or_never()).count(), 1);
         for _ in 0..1_000 {
-            tokio::time::timeout(Duration::from_secs(30), worker.take_opening()).await.unwrap();
+            tokio::time::timeout(Duration::from_secs(30), worker.openings.take(&worker.inboxes)).await.unwrap();
         }
     }
 }

@@ -5,8 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::Duration;
 
 use broky_proto::id::{Offset, Token};
 use broky_shard::{ReaderId, Shard, ShardId};
@@ -14,8 +12,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use super::{ToWorker, Worker, now_unix_ns};
-use crate::threads::{give_way, spawn};
+use super::{Clients, Inboxes, OwnShard, Readers, ToWorker, now_unix_ns};
+use crate::threads::give_way;
 
 /// A subscriber, as operators see it.
 #[derive(Clone, Serialize, Deserialize, Debug)]
@@ -79,6 +77,13 @@ impl Lag {
 const PATTERNS_SHOWN: usize = 16;
 /// A shard reports this many parts in one step.
 const PARTS_PER_ANSWER: usize = 256;
+
+/// Asks the shards for the progress of one worker's subscriptions.
+pub(super) struct Survey<'a> {
+    pub(super) shard: &'a OwnShard,
+    pub(super) readers: &'a Readers,
+    pub(super) inboxes: &'a Inboxes,
+}
 
 /// A worker's request for the parts of its subscriptions.
 #[derive(Clone)]
@@ -165,22 +170,9 @@ impl Backlog {
     }
 }
 
-impl Worker {
-    /// Like [`Worker::lag`], but returns the previous result after a second. Its steps wait behind those of resuming readers, and
-    /// the metrics must still answer.
-    pub(super) async fn recent_lag(self: &Arc<Self>) -> Lag {
-        let (guard, done) = oneshot::channel::<()>();
-        let worker = self.clone();
-        spawn(async move {
-            worker.readers.lag.set(worker.lag().await);
-            drop(guard);
-        });
-        let _ = tokio::time::timeout(Duration::from_secs(1), done).await;
-        self.readers.lag.get()
-    }
-
+impl Survey<'_> {
     /// The largest lag of this worker's subscribers. Omits the subscriptions of groups, which report their own lag.
-    async fn lag(&self) -> Lag {
+    pub(super) async fn lag(&self) -> Lag {
         let backlogs = self.backlogs(false, None).await;
         let now = now_unix_ns();
         let mut largest = Lag::default();
@@ -202,7 +194,7 @@ impl Worker {
 
     /// Describes this worker's subscribers. If `message` has a key and a key_partition, includes only the subscribers
     /// that would receive such a message.
-    pub(super) async fn report_readers(self: Arc<Self>, message: Option<(Bytes, Bytes)>) -> Vec<ReaderReport> {
+    pub(super) async fn report_readers(&self, clients: &Clients, message: Option<(Bytes, Bytes)>) -> Vec<ReaderReport> {
         let backlogs = self.backlogs(true, message).await;
         let now = now_unix_ns();
         let report = |(id, mut backlog): (ReaderId, Backlog)| {
@@ -212,7 +204,7 @@ impl Worker {
                 ReaderReport {
                     id,
                     name: reader.name.to_string(),
-                    address: reader.connection.and_then(|id| self.clients.address(id)),
+                    address: reader.connection.and_then(|id| clients.address(id)),
                     patterns,
                     key_partitions,
                     lag_messages,
@@ -231,13 +223,13 @@ impl Worker {
 
     /// Asks all shards for the parts of this worker's subscriptions. Omits the subscriptions of other nodes.
     async fn backlogs(&self, wants_details: bool, message: Option<(Bytes, Bytes)>) -> BTreeMap<ReaderId, Backlog> {
-        let (home, shards) = (self.id(), self.shard.read().config().shards);
+        let home = self.shard.read().config().shard;
         let question = Question { home, after: ReaderId::default(), wants_details, message };
         let mut backlogs = BTreeMap::<ReaderId, Backlog>::new();
         if self.shard.read().subscriptions() == 0 {
             return backlogs;
         }
-        for (shard, inbox) in (0..shards).zip(&self.inboxes) {
+        for (shard, inbox) in (0..).zip(self.inboxes.of_shards()) {
             let mut next = Some(question.after);
             while let Some(after) = next {
                 let asked = Question { after, ..question.clone() };

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 
 use broky_ring::loss::{Kept, Loss};
+use broky_ring::map::ClusterMap;
 use broky_shard::Shard;
 use serde::{Deserialize, Serialize};
 
-use super::Worker;
+use crate::facts::losses::SeenLosses;
+use crate::threads::Cell;
 
 /// The recoveries of the vbuckets that a worker, a node or the cluster leads.
 #[derive(Clone, Default, Serialize, Deserialize, Debug)]
@@ -34,6 +36,10 @@ pub(crate) struct Recovered {
     pub(crate) messages: u64,
     pub(crate) values: u64,
 }
+
+/// The sums of the recoveries that a worker's shard has finished.
+#[derive(Default)]
+pub(super) struct Recoveries(Cell<Recovered>);
 
 impl Recovery {
     pub(crate) fn sum(parts: impl IntoIterator<Item = Self>) -> Self {
@@ -77,23 +83,22 @@ impl Recovered {
     }
 }
 
-impl Worker {
+impl Recoveries {
     /// Counts the vbuckets that the shard has opened, and passes them on to the record of losses.
-    pub(super) fn note_recovered(&self, shard: &mut Shard) {
+    pub(super) fn take_finished(&self, shard: &mut Shard, losses: &SeenLosses) {
         for recovered in shard.take_recovered() {
             let copy = Kept::Copy { messages: recovered.messages, values: recovered.values as u64 };
             let kept = if recovered.has_copy { copy } else { Kept::Nothing };
             let loss = Loss::recovered(recovered.former..recovered.lineage, kept);
-            self.recovered.set(self.recovered.get().combine(Recovered::of([loss]), u64::saturating_add));
-            self.facts.losses.add(recovered.vbucket, loss);
+            self.0.set(self.0.get().combine(Recovered::of([loss]), u64::saturating_add));
+            losses.add(recovered.vbucket, loss);
         }
     }
 
-    pub(super) fn recovery(&self) -> Recovery {
-        let running = self.shard.read().recoveries();
-        let map = self.peers.map();
+    pub(super) fn report(&self, shard: &Shard, map: &ClusterMap) -> Recovery {
+        let running = shard.recoveries();
         let awaited: BTreeSet<_> = running.iter().flat_map(|recovery| &recovery.awaited).collect();
         let awaited = awaited.into_iter().map(|node| map.name_of(*node).to_owned()).collect();
-        Recovery { vbuckets: running.len(), awaited, finished: self.recovered.get() }
+        Recovery { vbuckets: running.len(), awaited, finished: self.0.get() }
     }
 }

@@ -34,12 +34,13 @@ impl InTransit {
     /// Limits each total to a quarter of `memory_bytes`, but allows at least [`BYTES_MAX_MIN`]. Windows may grow by an eighth.
     pub(crate) fn new(memory_bytes: usize) -> Self {
         let new = || RequestBytes { total: Arc::default(), max: (memory_bytes / 4).max(BYTES_MAX_MIN) };
+        let small_traffic = SmallTraffic::new();
         Self {
             incomplete: new(),
             waiting: new(),
             windows: WindowBudget::new(memory_bytes / 8),
-            small_traffic: SmallTraffic::new(),
-            openings: Arc::new(Openings::new()),
+            openings: Arc::new(Openings::new(small_traffic.clone())),
+            small_traffic,
         }
     }
 }

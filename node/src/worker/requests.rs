@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use broky_host::worker::{RequestId, scan_for_owner};
+use broky_host::worker::{RequestId, Steps, scan_for_owner};
 use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, ProducerId, Sequence, VBucketId};
 use broky_proto::v1::{ErrorCode, PushResponse, Restored};
@@ -13,15 +13,15 @@ use broky_proto::wire::{Push, scan_push};
 use broky_records::Route;
 use broky_shard::{Collector, PartOutcome};
 use bytes::Bytes;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
-use super::bulk::{Intake, SmallTraffic};
+use super::bulk::{Intake, Pacer, SmallTraffic};
 use super::request_bytes::RequestBytes;
-use super::{Gauge, Held, ToWorker, Worker, WorkerConfig, now_unix_ns};
+use super::{Gauge, Held, Worker, WorkerConfig, now_unix_ns};
 use crate::access::User;
 use crate::helpers::latency::Timer;
 use crate::memory::process::Reservation;
-use crate::threads::Cell;
+use crate::threads::spawn;
 
 /// The task that waits for the outcome of a request.
 pub(super) struct Caller {
@@ -38,8 +38,7 @@ pub(crate) struct Pushes {
     /// Tracks and limits the total size of the requests that wait for an outcome from other shards or nodes.
     pub(crate) bytes: RequestBytes,
     pub(super) small_traffic: SmallTraffic,
-    /// Before this time, [bulk](super::bulk) does not wait for room.
-    pub(super) waits_for_room_from: Cell<Instant>,
+    pacer: Pacer,
     pub(super) timer: Timer,
 }
 
@@ -58,7 +57,7 @@ impl Pushes {
             rerouting: Notify::new(),
             bytes: config.in_transit.waiting.clone(),
             small_traffic: config.in_transit.small_traffic.clone(),
-            waits_for_room_from: Cell::new(Instant::now()),
+            pacer: Pacer::new(config.in_transit.small_traffic.clone()),
             timer: Timer::default(),
         }
     }
@@ -108,7 +107,7 @@ impl Worker {
         );
         let forbidden = user.reject_forbidden(&request, &mut push);
         self.clients.access.note_denied(user, forbidden, "push");
-        self.check_reach(&push)?;
+        self.clients.service.check_reach(&self.peers, &push)?;
         if push.has_retained {
             push.user = user.id;
         }
@@ -116,7 +115,8 @@ impl Worker {
             check_terms(user, &request, &mut push);
         }
         // An empty message takes two bytes, and its rejection or position takes many more.
-        self.check_room(ANSWER_BYTES * if push.want_positions { push.messages() } else { push.rejected.len() })?;
+        let answers = if push.want_positions { push.messages() } else { push.rejected.len() };
+        Held::check_room(&self.clients.incomplete, ANSWER_BYTES * answers, &self.facts.shortages)?;
         let is_dense = request.len() < DENSE_BYTES * push.messages();
         let reservation =
             if is_dense { Reservation::new(ROUTED_BYTES * push.messages())? } else { Reservation::default() };
@@ -142,9 +142,16 @@ impl Worker {
         let caller = self.pushes.caller(&push);
         let (id, steps) = self.pass_on(|core, node, out| core.begin_steps(node, request, push, caller, out));
         if let Some(steps) = steps {
-            self.hand_out_bulk(steps, guard);
+            // In a task of its own, each message gets an outcome even when the call ends.
+            spawn(self.clone().push_bulk(steps, guard));
         }
         PushTicket::new(self, id, is_silent)
+    }
+
+    async fn push_bulk(self: Arc<Self>, steps: Steps, _guard: oneshot::Sender<()>) {
+        let push_step =
+            |steps: &mut Steps, step| self.pass_on(|core, node, out| core.push_step(node, steps, step, out));
+        self.pushes.pacer.run(&self.shard, &self.inboxes, steps, push_step).await;
     }
 
     /// Pushes the messages of an owner of records, which has checked their sizes and permissions.
@@ -171,13 +178,6 @@ impl Worker {
     pub(super) async fn ends(self: &Arc<Self>, vbuckets: &[VBucketId]) -> Result<Vec<(VBucketId, Offset)>, Refusal> {
         let request = broky_proto::read::ends(self.shard.read().config().vbuckets, vbuckets);
         self.read(request).await?.into_ends()
-    }
-
-    pub(super) fn forget_failures(&self, producer: ProducerId) {
-        for inbox in &self.inboxes {
-            // The send fails only when the node stops.
-            let _ = inbox.send(ToWorker::ForgetFailures(producer));
-        }
     }
 
     fn push_scanned(self: &Arc<Self>, request: Bytes, push: Push) -> PushTicket {

@@ -11,10 +11,10 @@ use broky_group::has_stored_reader;
 use broky_host::group::NodePatterns;
 use broky_host::shard_view::MappedShard;
 use broky_proto::request::INBOX_PREFIX;
+use broky_ring::map::ClusterMap;
+use broky_shard::Shard;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-
-use super::Worker;
 
 const DEPARTED_MAX: usize = 256;
 const PREFIX_BYTES_MAX: usize = 64;
@@ -62,22 +62,18 @@ pub(crate) fn common_prefix(patterns: &[Bytes]) -> Box<[u8]> {
     common.map(|(_, byte)| *byte).collect()
 }
 
-impl Worker {
-    /// For how long this worker has had no responder. Zero while it has one.
-    pub(super) fn time_without_responder(
-        &self,
-        Sought { key, key_partition, in_records, groups_only }: &Sought,
-    ) -> Duration {
-        let shard = self.shard.read();
-        let is_stored =
-            || has_stored_reader(&MappedShard(&shard, &self.peers.map()), &NodePatterns, key, key_partition);
+impl Sought {
+    /// For how long the worker with this shard has had no responder. Zero while it has one.
+    pub(super) fn time_without_responder(&self, shard: &Shard, map: &ClusterMap, departed: &Departed) -> Duration {
+        let Self { key, key_partition, in_records, groups_only } = self;
+        let is_stored = || has_stored_reader(&MappedShard(shard, map), &NodePatterns, key, key_partition);
         if *groups_only {
             return if *in_records && is_stored() { Duration::ZERO } else { Duration::MAX };
         }
         if shard.delivery().is_wanted(key, key_partition) || *in_records && is_stored() {
             return Duration::ZERO;
         }
-        let departed = self.departed.0.borrow();
+        let departed = departed.0.borrow();
         departed
             .iter()
             .filter(|(_, prefix)| key.starts_with(prefix))

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use broky_ring::level::Level;
 use broky_ring::lineage::founded_at;
 
-use super::{Worker, WorkerConfig, now_unix_ns};
+use super::{WorkerConfig, now_unix_ns};
 use crate::threads::{Cell, task_time};
 
 /// The retry window, and a margin for nodes that learn the feature level late.
@@ -52,20 +52,19 @@ impl LastOlder {
     fn is_founding(&self) -> bool {
         Instant::now() < self.founding_ends
     }
-}
 
-impl Worker {
     /// Whether a new cluster is about to raise its level, which decides the identity of a retry key.
-    pub(super) fn awaits_first_level(&self) -> bool {
-        self.peers.borrowed_map().level() < Level::KEEPING && self.last_older.is_founding()
+    pub(super) fn awaits_first_level(&self, level: Level) -> bool {
+        level < Level::KEEPING && self.is_founding()
     }
 
-    pub(super) fn older_retries(&self) -> Option<OlderRetries> {
-        if self.peers.borrowed_map().level() < Level::KEEPING {
+    /// The role of the older identity at the cluster's present level.
+    pub(super) fn older_retries(&self, level: Level) -> Option<OlderRetries> {
+        if level < Level::KEEPING {
             return Some(OlderRetries::Used);
         }
         let is_recent = |at: Instant| task_time().saturating_duration_since(at) < REMEMBERED_FOR;
-        self.last_older.at.get().is_some_and(is_recent).then_some(OlderRetries::Remembered)
+        self.at.get().is_some_and(is_recent).then_some(OlderRetries::Remembered)
     }
 }
 

@@ -9,7 +9,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Instant;
 
 use broky_delivery::{BlockSeq, Pattern, Work};
@@ -18,7 +17,7 @@ use broky_proto::wire::{Fields, stored_messages, stored_position};
 use broky_shard::Shard;
 use bytes::Bytes;
 
-use super::Worker;
+use super::OwnShard;
 use super::excerpt::FoundMessage;
 use crate::threads::give_way;
 
@@ -57,13 +56,13 @@ struct Searching {
     work: Work,
 }
 
-impl Worker {
-    /// Searches the vbuckets that this worker's shard leads.
-    pub(super) async fn search(self: Arc<Self>, search: Search) -> Searched {
-        let mut searching = Searching::new(search, self.cluster_time.now_ns(), &self.shard.read());
+impl Search {
+    /// Searches the vbuckets that a shard leads.
+    pub(super) async fn run(self, shard: &OwnShard, cluster_ns: i64) -> Searched {
+        let mut searching = Searching::new(self, cluster_ns, &shard.read());
         let led = searching.open.len();
         while !searching.open.is_empty() && Instant::now() < searching.search.deadline {
-            searching.step(&self.shard.read());
+            searching.step(&shard.read());
             give_way().await;
         }
         Searched { vbuckets: led - searching.open.len(), messages: searching.newest.into_values().collect() }
@@ -170,6 +169,7 @@ mod tests {
 
     use super::*;
     use crate::access::Access;
+    use crate::worker::publish::publish;
     use crate::worker::testing::found;
 
     #[tokio::test]
@@ -177,11 +177,12 @@ mod tests {
         let run = async {
             let worker = found(&mut ClusterState::new(), Access::open());
             let messages = vec![Message { key: "k".into(), ..Message::default() }];
-            worker.clone().publish(PushRequest { messages, ..PushRequest::default() }.encode_to_vec().into()).await;
+            let request = PushRequest { messages, ..PushRequest::default() }.encode_to_vec();
+            publish(request.into(), |request| worker.push(request)).await;
             for (time, expected) in [(Duration::from_secs(60), (1, 16)), (Duration::ZERO, (0, 0))] {
                 let (pattern, deadline) = (Pattern::parse(b"*").unwrap(), Instant::now() + time);
                 let searched =
-                    worker.clone().search(Search { pattern, is_for_retained: false, limit: 5, deadline }).await;
+                    Search { pattern, is_for_retained: false, limit: 5, deadline }.run(&worker.shard, 0).await;
                 assert_eq!((searched.messages.len(), searched.vbuckets), expected);
             }
         };

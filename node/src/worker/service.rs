@@ -21,8 +21,7 @@ use broky_ring::map::ClusterMap;
 use broky_ring::reach::Reach;
 use slab::Slab;
 
-use super::Worker;
-use super::requests::Caller;
+use super::Peers;
 use crate::helpers::words::shutting_down;
 use crate::threads::Flag;
 
@@ -69,9 +68,45 @@ impl Service {
         self.is_cut_off() && self.cuts() != before
     }
 
+    /// Whether the node is cut off from an in-sync copy of the vbucket.
     pub(super) fn is_cut_from(&self, map: &ClusterMap, id: VBucketId) -> bool {
         let can_commit = |reach: &Reach| map.vbucket(id).is_some_and(|vbucket| reach.can_commit(vbucket));
         self.is_cut_off() && !self.reach.borrow().as_deref().is_some_and(can_commit)
+    }
+
+    /// Whether the node is cut off from an in-sync copy of each vbucket, and so gets no new message.
+    pub(super) fn is_cut_from_all(&self, map: &ClusterMap) -> bool {
+        map.vbuckets().all(|(id, _)| self.is_cut_from(map, id))
+    }
+
+    /// Fails when a message of the request could get its outcome only after the cut.
+    pub(super) fn check_reach(&self, peers: &Peers, push: &Push) -> Result<(), Refusal> {
+        if !self.is_cut_off() {
+            return Ok(());
+        }
+        let map = peers.borrowed_map();
+        let Some(vbuckets) = map.vbucket_count() else { unreachable!("a worker starts in a founded cluster") };
+        let is_stuck = push.entries.iter().any(|entry| self.is_cut_from(&map, vbuckets.vbucket_of(entry.token)));
+        if is_stuck { Err(cut_off()) } else { Ok(()) }
+    }
+
+    /// Returns whether the state has changed.
+    pub(super) fn set_aside(&self, is_aside: bool) -> bool {
+        let has_changed = self.is_aside() != is_aside;
+        self.is_aside.set(is_aside);
+        has_changed
+    }
+
+    /// Takes the reach of this node while it is cut off, and otherwise `None`. Returns whether that is a new cut.
+    pub(super) fn set_reach(&self, reach: Option<Arc<Reach>>) -> bool {
+        self.is_cut_off.set(reach.is_some());
+        let before = std::mem::replace(&mut *self.reach.borrow_mut(), reach.clone());
+        let is_new = reach.is_some_and(|now| before.is_none_or(|before| !before.members.is_subset(&now.members)));
+        if is_new {
+            self.cuts.fetch_add(1, Ordering::Relaxed);
+            self.wake_all();
+        }
+        is_new
     }
 
     pub(super) fn stop(&self) {
@@ -81,48 +116,6 @@ impl Service {
 
     fn wake_all(&self) {
         self.waiting.borrow_mut().iter_mut().filter_map(|(_, waker)| waker.take()).for_each(Waker::wake);
-    }
-}
-
-impl Worker {
-    pub(super) fn note_aside(&self, is_aside: bool) {
-        if self.clients.service.is_aside() != is_aside {
-            self.clients.service.is_aside.set(is_aside);
-            self.readers.wake_all();
-        }
-    }
-
-    /// Takes the reach of this node while it is cut off, and otherwise `None`.
-    pub(super) fn note_cut_off(&self, reach: Option<Arc<Reach>>) {
-        let service = &self.clients.service;
-        service.is_cut_off.set(reach.is_some());
-        let before = std::mem::replace(&mut *service.reach.borrow_mut(), reach.clone());
-        if reach.is_some_and(|now| before.is_none_or(|before| !before.members.is_subset(&now.members))) {
-            service.cuts.fetch_add(1, Ordering::Relaxed);
-            service.wake_all();
-            self.readers.wake_all();
-            self.shard.core_mut().requests.callers_mut().for_each(Caller::wake);
-        }
-    }
-
-    /// Whether the node is cut off from an in-sync copy of the vbucket.
-    pub(super) fn is_cut_from(&self, id: VBucketId) -> bool {
-        self.clients.service.is_cut_from(&self.peers.borrowed_map(), id)
-    }
-
-    /// Whether the node is cut off from an in-sync copy of each vbucket, and so gets no new message.
-    pub(super) fn is_cut_from_all(&self) -> bool {
-        self.shard.read().config().vbuckets.iter().all(|id| self.is_cut_from(id))
-    }
-
-    /// Fails when a message of the request could get its outcome only after the cut.
-    pub(super) fn check_reach(&self, push: &Push) -> Result<(), Refusal> {
-        if !self.clients.service.is_cut_off() {
-            return Ok(());
-        }
-        let vbuckets = self.shard.read().config().vbuckets;
-        let is_stuck = push.entries.iter().any(|entry| self.is_cut_from(vbuckets.vbucket_of(entry.token)));
-        if is_stuck { Err(cut_off()) } else { Ok(()) }
     }
 }
 

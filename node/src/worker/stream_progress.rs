@@ -10,10 +10,10 @@ use std::fmt;
 use broky_proto::error::Refusal;
 use broky_proto::id::NodeId;
 use broky_proto::v1::{ErrorCode, Progress};
-use broky_shard::ReaderId;
+use broky_shard::{ReaderId, Shard, ShardConfig};
 use serde::{Deserialize, Serialize};
 
-use super::{Inbox, ToWorker, Worker};
+use super::{Errands, Inbox, Readers, ToWorker};
 
 /// Identifies an event stream in its cluster.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +37,13 @@ pub(crate) struct StreamProgress {
 }
 
 impl StreamTicket {
+    /// The ticket for a subscription of the worker with this shard. `None` when the system supplies no random numbers.
+    pub(super) fn issue(id: ReaderId, config: &ShardConfig, readers: &Readers) -> Option<Self> {
+        let secret = u64::from_le_bytes(ring::rand::generate(&ring::rand::SystemRandom::new()).ok()?.expose());
+        readers.set_secret(id, secret);
+        Some(Self { node: config.me.node, worker: config.shard.0, index: id.index(), secret })
+    }
+
     fn parse(text: &str) -> Option<Self> {
         let mut parts = text.splitn(4, '-');
         Some(Self {
@@ -55,12 +62,36 @@ impl fmt::Display for StreamTicket {
 }
 
 impl StreamProgress {
+    /// Passes reports to the nodes and workers of their streams.
+    pub(super) async fn route(
+        reports: Vec<Self>,
+        me: NodeId,
+        inboxes: &[Inbox],
+        errands: &Errands,
+    ) -> Result<(), Refusal> {
+        let mut by_node = Self::group(reports, |ticket| ticket.node);
+        Self::deliver(by_node.remove(&me).unwrap_or_default(), inboxes);
+        if by_node.is_empty() || errands.forward_progress(by_node).await {
+            return Ok(());
+        }
+        Err(Refusal::new(ErrorCode::NotReady, "the node of a stream does not answer"))
+    }
+
     /// Passes reports to the workers of this node.
     pub(crate) fn deliver(reports: Vec<Self>, inboxes: &[Inbox]) {
         for (worker, reports) in Self::group(reports, |ticket| ticket.worker) {
             if let Some(inbox) = inboxes.get(usize::from(worker)) {
                 // The send fails only when the node stops.
                 let _ = inbox.send(ToWorker::StreamProgress(reports));
+            }
+        }
+    }
+
+    /// Records reports at the worker of their streams. Ignores those of streams that have ended.
+    pub(super) fn record(reports: Vec<Self>, shard: &Shard, readers: &Readers) {
+        for Self { stream, messages, time_ms } in reports {
+            if let Some(id) = StreamTicket::parse(&stream).and_then(|it| readers.find(it.index, it.secret)) {
+                readers.note_progress(shard, id, &Progress { messages, ts_broker: time_ms.saturating_mul(1_000_000) });
             }
         }
     }
@@ -74,35 +105,5 @@ impl StreamProgress {
             }
         }
         groups
-    }
-}
-
-impl Worker {
-    /// `None` when the system supplies no random numbers.
-    pub(super) fn issue_ticket(&self, id: ReaderId) -> Option<StreamTicket> {
-        let secret = u64::from_le_bytes(ring::rand::generate(&ring::rand::SystemRandom::new()).ok()?.expose());
-        self.readers.set_secret(id, secret);
-        let node = self.shard.read().config().me.node;
-        Some(StreamTicket { node, worker: self.id().0, index: id.index(), secret })
-    }
-
-    /// Passes reports to the nodes and workers of their streams.
-    pub(super) async fn route_progress(&self, reports: Vec<StreamProgress>) -> Result<(), Refusal> {
-        let mut by_node = StreamProgress::group(reports, |ticket| ticket.node);
-        let me = self.shard.read().config().me.node;
-        StreamProgress::deliver(by_node.remove(&me).unwrap_or_default(), &self.inboxes);
-        if by_node.is_empty() || self.errands.forward_progress(by_node).await {
-            return Ok(());
-        }
-        Err(Refusal::new(ErrorCode::NotReady, "the node of a stream does not answer"))
-    }
-
-    /// Ignores the reports of streams that have ended.
-    pub(super) fn take_progress(&self, reports: Vec<StreamProgress>) {
-        for StreamProgress { stream, messages, time_ms } in reports {
-            if let Some(id) = StreamTicket::parse(&stream).and_then(|it| self.readers.find(it.index, it.secret)) {
-                self.note_progress(id, &Progress { messages, ts_broker: time_ms.saturating_mul(1_000_000) });
-            }
-        }
     }
 }

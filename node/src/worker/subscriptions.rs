@@ -10,6 +10,7 @@ use broky_proto::v1::{Open, Progress};
 use broky_shard::ReaderId;
 use bytes::Bytes;
 
+use super::progress::Survey;
 use super::{ConnectionId, Worker};
 use crate::helpers::words::shutting_down;
 use crate::threads::defer;
@@ -84,6 +85,10 @@ impl Worker {
     /// Records how many messages the application has consumed, as the client reports it.
     pub(crate) fn note_progress(&self, id: ReaderId, progress: &Progress) {
         self.readers.note_progress(&self.shard.read(), id, progress);
+    }
+
+    pub(super) fn survey(&self) -> Survey<'_> {
+        Survey { shard: &self.shard, readers: &self.readers, inboxes: &self.inboxes }
     }
 
     /// Closes a subscription when its reader ends.

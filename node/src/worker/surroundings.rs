@@ -9,7 +9,7 @@ use broky_proto::time::Timestamp;
 use broky_shard::{Post, ShardId};
 
 use super::request_bytes::RequestBytes;
-use super::{Inbox, ToWorker, WorkerConfig, now_unix_ns};
+use super::{Inboxes, ToWorker, WorkerConfig, now_unix_ns};
 use crate::threads::task_time;
 
 /// A worker's monotonic clock. Its initial value is 24 hours, so that subtracting a long period does not underflow.
@@ -22,7 +22,7 @@ pub(super) struct Clock {
 pub(super) struct Surroundings {
     clock: Clock,
     cluster_time: Arc<ClusterTime>,
-    inboxes: Vec<Inbox>,
+    inboxes: Inboxes,
     waiting: RequestBytes,
 }
 
@@ -41,7 +41,7 @@ impl Surroundings {
         Self {
             clock,
             cluster_time: config.cluster_time.clone(),
-            inboxes: config.inboxes.clone(),
+            inboxes: Inboxes::new(config),
             waiting: config.in_transit.waiting.clone(),
         }
     }

@@ -139,7 +139,7 @@ impl Driver {
     pub(super) async fn report(self, is_running: bool) -> Vec<GroupReport> {
         let groups = &self.0.groups;
         let has_groups = groups.coordinator.borrow().has_groups();
-        let unread = if has_groups { self.0.unread_messages().await } else { BTreeMap::new() };
+        let unread = if has_groups { self.0.survey().unread_messages().await } else { BTreeMap::new() };
         let reader_of = |id| self.0.shard.core().reader_of(OwnerTicket::Group(id));
         let unread = |id| reader_of(id).and_then(|reader| unread.get(&reader)).copied().unwrap_or(0);
         let coordinator = groups.coordinator.borrow();

@@ -15,9 +15,9 @@ mod report;
 mod tests;
 mod values;
 
+use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -26,8 +26,9 @@ pub(crate) use self::gauge::Gauge;
 pub(crate) use self::listing::Selection;
 use self::pushes::Pushes;
 pub use self::report::{ConnectionReport, LoadReport, Usage};
-use super::Worker;
-use crate::threads::{Cell, lock, spawn};
+use super::{Clients, OwnShard};
+use crate::access::Access;
+use crate::threads::{Cell, lock};
 
 const WINDOW: Duration = Duration::from_secs(3);
 const LINGER: Duration = Duration::from_secs(15);
@@ -48,38 +49,41 @@ pub(super) struct Load {
     values: Mutex<Option<Vec<Usage>>>,
 }
 
-impl Worker {
-    /// Reports the load, and starts or prolongs its measurement. The connections name no node yet.
-    pub(super) async fn report_load(self: Arc<Self>, selection: Arc<Selection>) -> LoadReport {
-        let load = &self.clients.load;
-        load.asked_at.set(Some(Instant::now()));
-        if load.window().is_none() {
-            load.begin();
-            spawn(self.clone().measure_load());
+impl Load {
+    /// Starts or prolongs the measurement. Returns whether it is new, so that the caller has to run [`Load::measure`].
+    pub(super) fn ask(&self) -> bool {
+        self.asked_at.set(Some(Instant::now()));
+        let is_new = self.window().is_none();
+        if is_new {
+            self.begin();
         }
-        let mut report = listing::list(&self.clients, &selection).await;
-        report.is_partial = load.elapsed() < LoadReport::MEASURING_TIME;
-        for pushes in lock(&load.pushes).iter() {
-            report.users.extend(pushes.users.heaviest(load.seconds()));
-            report.keys.extend(pushes.keys.heaviest(load.seconds()));
+        is_new
+    }
+
+    /// Runs a measurement to its end.
+    pub(super) async fn measure(&self, shard: &OwnShard, access: &Access) {
+        tokio::select! {
+            () = self.advance_while_asked() => {}
+            () = self.keep_scanning_values(shard, access) => {}
         }
-        match &*lock(&load.values) {
+        self.end();
+    }
+
+    /// Reports the load so far. The connections name no node yet.
+    pub(super) async fn report(&self, clients: &Clients, selection: &Selection) -> LoadReport {
+        let mut report = listing::list(clients, selection).await;
+        report.is_partial = self.elapsed() < LoadReport::MEASURING_TIME;
+        for pushes in lock(&self.pushes).iter() {
+            report.users.extend(pushes.users.heaviest(self.seconds()));
+            report.keys.extend(pushes.keys.heaviest(self.seconds()));
+        }
+        match &*lock(&self.values) {
             Some(values) => report.values.clone_from(values),
             None => report.is_partial = true,
         }
         report
     }
 
-    async fn measure_load(self: Arc<Self>) {
-        tokio::select! {
-            () = self.clients.load.advance_while_asked() => {}
-            () = self.keep_scanning_values() => {}
-        }
-        self.clients.load.end();
-    }
-}
-
-impl Load {
     #[inline]
     fn window(&self) -> Option<u64> {
         Some(self.window.load(Relaxed)).filter(|window| *window > 0)

@@ -1,9 +1,12 @@
+use std::sync::Arc;
+
 use broky_ring::state::ClusterState;
 use futures_util::FutureExt as _;
 
 use super::heavy::{Amount, ENTRIES_MAX, Heavy};
 use super::*;
 use crate::access::Access;
+use crate::worker::Connection;
 use crate::worker::testing::found;
 
 #[test]
@@ -46,7 +49,7 @@ fn first_word_omits_the_numbers_of_keys() {
 #[tokio::test(start_paused = true)]
 async fn pushes_count_only_during_a_measurement() {
     let worker = found(&mut ClusterState::new(), Access::open());
-    let gauge = worker.connect(None).gauge();
+    let gauge = Connection::open(&worker, None).gauge();
     let report = || worker.clone().report_load(Arc::new(Selection { limit: 1, ..Selection::default() }));
     for _ in 0..2 {
         gauge.note_pushed("user", || panic!("no measurement runs"), &["k"], |key| (key.as_bytes(), 1));
@@ -70,7 +73,7 @@ async fn list_of_many_connections_is_bounded_and_takes_many_steps() {
     for count in [10_000, 100_000] {
         // This is the worst order, because each connection displaces an earlier one.
         for number in worker.clients.connections()..count {
-            let connection = worker.connect(None);
+            let connection = Connection::open(&worker, None);
             connection.note_mqtt(&number.to_string());
             connection.gauge().note_sent(number);
         }

@@ -11,10 +11,11 @@ use broky_proto::system::is_record_key;
 use broky_proto::wire::{Fields, stored_messages};
 use broky_shard::Shard;
 
+use super::Load;
 use super::heavy::{Amount, Heavy};
-use crate::access::Writers;
+use crate::access::{Access, Writers};
 use crate::threads::{TURN_TIME, give_way, lock};
-use crate::worker::Worker;
+use crate::worker::OwnShard;
 
 /// The pause after a scan is at least this long, and this many times as long as its steps together.
 const PAUSE_MIN: Duration = Duration::from_secs(3);
@@ -27,20 +28,20 @@ struct Scan {
     found: Heavy,
 }
 
-impl Worker {
-    pub(super) async fn keep_scanning_values(&self) {
+impl Load {
+    pub(super) async fn keep_scanning_values(&self, shard: &OwnShard, access: &Access) {
         loop {
-            let open = self.shard.read().config().vbuckets.iter().map(|vbucket| (vbucket, None)).collect();
-            let mut scan = Scan { writers: self.clients.access.writers(), open, found: Heavy::default() };
+            let open = shard.read().config().vbuckets.iter().map(|vbucket| (vbucket, None)).collect();
+            let mut scan = Scan { writers: access.writers(), open, found: Heavy::default() };
             let mut worked = Duration::ZERO;
             while !scan.open.is_empty() {
                 give_way().await;
                 let begun = Instant::now();
-                while scan.advance(&self.shard.read()) && begun.elapsed() < TURN_TIME / 2 {}
+                while scan.advance(&shard.read()) && begun.elapsed() < TURN_TIME / 2 {}
                 // A longer step means that the system has interrupted the thread.
                 worked += begun.elapsed().min(TURN_TIME);
             }
-            *lock(&self.clients.load.values) = Some(scan.found.heaviest(1.0));
+            *lock(&self.values) = Some(scan.found.heaviest(1.0));
             tokio::time::sleep(PAUSE_MIN.max(worked * PAUSE_FACTOR)).await;
         }
     }

@@ -62,7 +62,7 @@ impl Worker {
         let worker = self.clone();
         spawn(async move {
             match hello.purpose == Purpose::Shared {
-                true => worker.accept_shared(leader, stream).await,
+                true => worker.peers.accept_shared(leader, stream).await,
                 false => serve(worker, leader, stream).await,
             }
             drop(permit);
@@ -130,7 +130,7 @@ impl DataService {
         let body = request.into_body();
         match method {
             Some(Method::Replicate) => {
-                let share = share.and_then(|number| worker.share(self.from, ShareId(number)));
+                let share = share.and_then(|number| worker.peers.share(self.from, ShareId(number)));
                 if let Some(share) = &share {
                     response.headers_mut().insert(SHARE, share.id.0.into());
                 }

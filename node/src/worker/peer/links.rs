@@ -2,15 +2,15 @@
 //! breaks.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use atomic_refcell::AtomicRefCell;
 use broky_proto::id::Member;
 
+use super::peers::Peers;
 use super::{FrameQueue, Method, Outbound};
 use crate::threads::{Task, spawn};
-use crate::worker::Worker;
+use crate::worker::OwnShard;
 
 pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(20);
 pub(super) const BACKOFF_MAX: Duration = Duration::from_millis(500);
@@ -35,31 +35,33 @@ impl Links {
     }
 }
 
-impl Worker {
+impl Peers {
     /// Opens a stream to a process, and opens a new stream whenever the previous stream has ended. `serve` handles each
     /// stream. Returns when the process is no longer in the map.
-    pub(crate) async fn keep_link(
-        self: Arc<Self>,
+    pub(super) async fn keep_link<F: Future<Output = ()>>(
+        &self,
+        shard: &OwnShard,
         member: Member,
         method: Method,
-        serve: impl AsyncFn(&Arc<Self>, Member, Outbound, FrameQueue),
+        serve: impl Fn(Outbound, FrameQueue) -> F,
     ) {
+        let id = shard.read().config().shard;
         let mut backoff = BACKOFF_MIN;
         loop {
             let queue = FrameQueue::default();
             let share = (method == Method::Replicate).then(|| self.next_share_id(member));
-            let Some(opened) = self.peers.open_with(member, self.id(), method, share, &queue).await else { return };
+            let Some(opened) = self.open_with(member, id, method, share, &queue).await else { return };
             match opened {
                 Ok(stream) => {
                     backoff = BACKOFF_MIN;
-                    serve(&self, member, stream, queue).await;
+                    serve(stream, queue).await;
                 }
                 Err(error) => {
                     if method == Method::Replicate {
-                        self.shard.write().note_absent(member, error.is_gone());
-                        self.peers.links_changed.notify_one();
+                        shard.write().note_absent(member, error.is_gone());
+                        self.links_changed.notify_one();
                     }
-                    self.peers.report_unreachable(member, error.is_gone());
+                    self.report_unreachable(member, error.is_gone());
                 }
             }
             tokio::time::sleep(backoff).await;

@@ -95,7 +95,12 @@ impl Worker {
     /// wants.
     pub(crate) fn link_upstreams(self: &Arc<Self>) {
         let wanted = self.shard.read().wanted_upstreams();
-        self.relays.links.update(&wanted, |member| self.clone().keep_link(member, Method::Relay, Self::take_relayed));
+        self.relays.links.update(&wanted, |member| self.clone().keep_upstream(member));
+    }
+
+    async fn keep_upstream(self: Arc<Self>, member: Member) {
+        let serve = |stream, queue| self.take_relayed(member, stream, queue);
+        self.peers.keep_link(&self.shard, member, Method::Relay, serve).await;
     }
 
     /// Takes the relayed deliveries of a leader until its stream ends.

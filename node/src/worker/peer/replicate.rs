@@ -60,15 +60,19 @@ impl Worker {
     /// Opens the links to the followers that the shard wants to reach, and closes the links to all other followers.
     pub(crate) fn link_followers(self: &Arc<Self>) {
         let shard = self.shard.read();
-        let keep = |member| self.clone().keep_link(member, Method::Replicate, Self::lead);
-        self.replication.links.update(shard.wanted_sessions(), keep);
+        self.replication.links.update(shard.wanted_sessions(), |member| self.clone().keep_leading(member));
+    }
+
+    async fn keep_leading(self: Arc<Self>, member: Member) {
+        let serve = |stream, queue| self.lead(member, stream, queue);
+        self.peers.keep_link(&self.shard, member, Method::Replicate, serve).await;
     }
 
     /// Replicates to a follower until its stream ends.
     async fn lead(self: &Arc<Self>, member: Member, mut stream: Outbound, queue: FrameQueue) {
         let id = SessionId(self.peers.next_id());
         let _link = self.peers.dialler.data_links.add(member, stream.traffic.clone());
-        let (sender, mut receiver) = paths::open(queue, stream.share.and_then(|id| self.share(member, id)));
+        let (sender, mut receiver) = paths::open(queue, stream.share.and_then(|id| self.peers.share(member, id)));
         let (ended, is_ended) = oneshot::channel();
         self.replication.sessions.borrow_mut().insert(id, Stream { sender, _ended: ended });
         let guard = OnDrop(|| {

@@ -23,8 +23,9 @@ use bytes::{Buf as _, Bytes};
 
 use super::keep_alive::RARE;
 use super::links::{BACKOFF_MAX, BACKOFF_MIN};
+use super::peers::Peers;
 use crate::threads::{Movable, OwnedTask, Urgency, flush_soon, lock, spawn};
-use crate::worker::{OnDrop, Worker};
+use crate::worker::OnDrop;
 
 /// A mailbox with this many bytes breaks its stream: 1 MiB. A sender has far fewer in flight.
 const MAILBOX_BYTES_MAX: usize = 1 << 20;
@@ -81,10 +82,10 @@ pub(super) struct Share {
     pub(super) id: ShareId,
 }
 
-impl Worker {
+impl Peers {
     /// The number for a new stream to the follower `member`.
     pub(super) fn next_share_id(&self, member: Member) -> ShareId {
-        let opened = self.peers.shared.0.opened.fetch_add(1, Ordering::Relaxed);
+        let opened = self.shared.0.opened.fetch_add(1, Ordering::Relaxed);
         ShareId((opened << 1) | u32::from(self.dials(member)))
     }
 
@@ -101,17 +102,17 @@ impl Worker {
     }
 
     /// Serves a shared connection that `member` has dialled. It replaces an earlier one.
-    pub(super) async fn accept_shared(self: Arc<Self>, member: Member, stream: Stream) {
+    pub(super) async fn accept_shared(self: &Arc<Self>, member: Member, stream: Stream) {
         let peer = self.shared_peer(member);
         self.carry_shared(member, &peer.state, stream).await;
     }
 
     fn dials(&self, member: Member) -> bool {
-        self.peers.me.node < member.node
+        self.me.node < member.node
     }
 
     fn shared_peer(self: &Arc<Self>, member: Member) -> Arc<Peer> {
-        let mut peers = lock(&self.peers.shared.0.peers);
+        let mut peers = lock(&self.shared.0.peers);
         peers.retain(|_, peer| peer.strong_count() > 0);
         peers.get(&member).and_then(Weak::upgrade).unwrap_or_else(|| {
             let state = Arc::<Mutex<State>>::default();
@@ -127,7 +128,7 @@ impl Worker {
     async fn keep_shared(self: Arc<Self>, member: Member, state: Arc<Mutex<State>>) {
         let mut backoff = BACKOFF_MIN;
         loop {
-            if let Some(stream) = self.peers.dial_shared(member).await {
+            if let Some(stream) = self.dial_shared(member).await {
                 backoff = BACKOFF_MIN;
                 self.carry_shared(member, &state, stream).await;
             }
@@ -139,7 +140,7 @@ impl Worker {
     async fn carry_shared(&self, member: Member, state: &Mutex<State>, stream: Stream) {
         // The windows of the replication limit the frames.
         let link = Link::new(Movable::new(stream), Window::fixed(0), RARE);
-        let _heard = self.peers.dialler.data_links.add(member, link.traffic().clone());
+        let _heard = self.dialler.data_links.add(member, link.traffic().clone());
         if let Err(error) = carry(link, state).await {
             tracing::debug!(%member, %error, "a shared link broke");
         }

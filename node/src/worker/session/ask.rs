@@ -74,7 +74,7 @@ impl Session {
         let ShardConfig { me, vbuckets, .. } = *self.worker.shard.read().config();
         let id = vbucket_of(&group_name(group)?, vbuckets);
         let is_answered_here = is_count && self.worker.peers.map().vbucket(id).is_some_and(|it| it.leader == Some(me));
-        if self.worker.is_cut_from(id) && !is_answered_here { Err(self.dismiss(cut_off())) } else { Ok(()) }
+        if self.is_cut_from(id) && !is_answered_here { Err(self.dismiss(cut_off())) } else { Ok(()) }
     }
 
     /// Begins the log line of a request. `None` when the request removes and changes nothing, or is ordinary traffic.
@@ -133,7 +133,9 @@ impl Session {
             return Ok(false);
         };
         let sought = Sought { key: key.into(), key_partition: key_partition.into(), in_records: false, groups_only };
-        let is_here = self.worker.time_without_responder(&sought) <= begun.elapsed();
+        let worker = &self.worker;
+        let is_here = sought.time_without_responder(&worker.shard.read(), &worker.peers.map(), &worker.departed)
+            <= begun.elapsed();
         Ok(!is_here && self.worker.errands.lacks_responders(sought, begun).await)
     }
 

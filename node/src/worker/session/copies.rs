@@ -10,10 +10,10 @@ use broky_proto::v1::{CopiesPart, CopiesRequest, CopiesResponse, ErrorCode, Join
 use tokio::sync::oneshot;
 
 use super::Session;
-use crate::access::User;
+use crate::access::{Access, User};
 use crate::helpers::words::shutting_down;
 use crate::threads::give_way;
-use crate::worker::{Inbox, ToWorker, Worker};
+use crate::worker::{Inbox, ToWorker};
 
 /// A shard reads a small page in each step. A response joins pages up to this size, to save round trips: 1 MiB.
 const RESPONSE_BYTES: usize = 1 << 20;
@@ -81,21 +81,27 @@ async fn ask(inbox: &Inbox, asked: CopiesAsked) -> Result<CopiesResponse, Refusa
     answered.await.map_err(|_| shutting_down())?
 }
 
-impl Worker {
-    /// Reads a page of the copies in this worker's shard.
-    pub(in crate::worker) fn copies(&self, CopiesAsked { part, from }: CopiesAsked) -> Result<CopiesResponse, Refusal> {
-        let shard = self.shard.read();
+impl CopiesAsked {
+    /// Reads a page of the copies in a shard.
+    pub(in crate::worker) fn answer(
+        self,
+        mapped: &MappedShard<'_>,
+        access: &Access,
+        cluster_ns: i64,
+    ) -> Result<CopiesResponse, Refusal> {
+        let Self { part, from } = self;
+        let MappedShard(shard, _) = mapped;
         let config = shard.config();
         let matches = |patterns: &[Pattern], key: &[u8]| patterns.iter().any(|pattern| pattern.matches(key));
         let page = match &*part {
             Part::Summary => shard.summarize_copies(),
             Part::Values(patterns) => shard.copied_values(config.vbuckets.iter(), from, |key| matches(patterns, key)),
             Part::Messages(patterns) => shard.copied_messages(from, |key| matches(patterns, key)),
-            Part::Records(name, user) => match Remains::options(&MappedShard(&shard, &self.peers.map()), name) {
+            Part::Records(name, user) => match Remains::options(mapped, name) {
                 None => CopiesResponse::default(),
                 Some(options) => {
-                    self.clients.access.check_patterns(user, options.patterns())?;
-                    self.clients.access.check_patterns(user, options.earlier_patterns())?;
+                    access.check_patterns(user, options.patterns())?;
+                    access.check_patterns(user, options.earlier_patterns())?;
                     let prefix = Remains::key_prefix(name);
                     let vbucket = std::iter::once(vbucket_of(name, config.vbuckets));
                     shard.copied_values(vbucket, from, |key| key.starts_with(prefix.as_bytes()))
@@ -107,7 +113,7 @@ impl Worker {
             node_incarnation: config.me.incarnation.0,
             shards: config.shards.into(),
             vbuckets: config.vbuckets.get().into(),
-            cluster_ns: self.cluster_time.now_ns(),
+            cluster_ns,
             ..page
         })
     }

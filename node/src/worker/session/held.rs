@@ -10,10 +10,9 @@ use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
 
 use super::Session;
-use crate::facts::shortages::Cause;
+use crate::facts::shortages::{Cause, Shortages};
 use crate::memory::clients::Charge;
 use crate::memory::process::Reservation;
-use crate::worker::Worker;
 use crate::worker::request_bytes::RequestBytes;
 
 /// A request or a response of this size is neither counted nor rejected.
@@ -35,7 +34,7 @@ struct Counted {
 impl Session {
     /// Admits a request that takes this much memory.
     pub(crate) fn hold(&self, bytes: usize) -> Result<Held, Refusal> {
-        self.worker.check_room(bytes)?;
+        Held::check_room(&self.worker.clients.incomplete, bytes, &self.worker.facts.shortages)?;
         Ok(Held::new(&self.worker.clients.incomplete, bytes, Reservation::new(bytes)?))
     }
 
@@ -51,18 +50,20 @@ impl Session {
     }
 }
 
-impl Worker {
+impl Held {
     /// Checks that a request may cause the node to hold this much memory.
-    pub(in crate::worker) fn check_room(&self, bytes: usize) -> Result<(), Refusal> {
-        if bytes <= SMALL_BYTES_MAX || self.clients.incomplete.may_read() {
+    pub(in crate::worker) fn check_room(
+        total: &RequestBytes,
+        bytes: usize,
+        shortages: &Shortages,
+    ) -> Result<(), Refusal> {
+        if bytes <= SMALL_BYTES_MAX || total.may_read() {
             return Ok(());
         }
-        self.facts.shortages.note(Cause::Overload);
+        shortages.note(Cause::Overload);
         Err(Refusal::new(ErrorCode::Overloaded, "too many large requests are in progress at once"))
     }
-}
 
-impl Held {
     pub(in crate::worker) fn new(total: &RequestBytes, bytes: usize, reservation: Reservation) -> Self {
         if bytes <= SMALL_BYTES_MAX {
             return Self { request: None, charge: None, _reservation: reservation };

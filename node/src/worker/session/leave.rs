@@ -7,6 +7,7 @@ use std::task::Context;
 use std::time::Duration;
 
 use broky_proto::error::Refusal;
+use broky_proto::id::VBucketId;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::Session;
@@ -26,7 +27,12 @@ impl Session {
     pub(crate) fn leave(&self, quiet_time: Duration) -> Leave {
         let service = &self.worker.clients.service;
         let quiet = service.is_cut_off().then(|| Box::pin(sleep(quiet_time)));
-        Leave { cuts: service.cuts(), is_finite: quiet.is_some() && self.worker.is_cut_from_all(), quiet, quiet_time }
+        let is_finite = quiet.is_some() && service.is_cut_from_all(&self.worker.peers.borrowed_map());
+        Leave { cuts: service.cuts(), is_finite, quiet, quiet_time }
+    }
+
+    pub(super) fn is_cut_from(&self, id: VBucketId) -> bool {
+        self.worker.clients.service.is_cut_from(&self.worker.peers.borrowed_map(), id)
     }
 
     /// Passes a refusal on. If the node is cut off, the connection ends after its open calls. Behind a balancer of

@@ -108,7 +108,7 @@ impl Session {
 
     /// `None` unless a retry may span an upgrade from 0.7.0.
     pub(crate) fn older_retries(&self) -> Option<super::OlderRetries> {
-        self.worker.older_retries()
+        self.worker.last_older.older_retries(self.worker.peers.borrowed_map().level())
     }
 
     /// Whether all nodes have this feature level.

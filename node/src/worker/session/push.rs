@@ -60,8 +60,8 @@ impl Session {
     /// Lets this node's routers forget the failed messages of a producer that has no request in flight. It may retry them
     /// through another node, and this node would then wait for that retry for ever.
     pub(crate) async fn forget_failures(&self, producer: ProducerId) {
-        self.worker.forget_failures(producer);
-        self.worker.until_taken(&vec![true; self.worker.inboxes.len()]).await;
+        self.worker.inboxes.forget_failures(producer);
+        self.worker.inboxes.until_taken(|_| true).await;
     }
 }
 

@@ -29,7 +29,7 @@ impl Session {
         let request = read::value(key_partition, key.clone())?;
         self.worker.clients.access.check_patterns(&self.user, &[exact_pattern(&key)])?;
         self.check_token()?;
-        self.worker.check_reach(&request.1).map_err(|_| self.refuse_read())?;
+        self.worker.clients.service.check_reach(&self.worker.peers, &request.1).map_err(|_| self.refuse_read())?;
         let answer = self.worker.read(request).await.map_err(|refusal| self.dismiss(refusal))?;
         Ok(answer.into_value()?.unwrap_or_default())
     }

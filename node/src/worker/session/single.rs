@@ -40,7 +40,7 @@ impl Session {
     /// request counts as still arriving.
     pub(crate) async fn await_retry_keys(&self, request_bytes: usize) -> Result<(), Refusal> {
         let mut arrival = self.arrival();
-        while self.worker.awaits_first_level() {
+        while self.worker.last_older.awaits_first_level(self.worker.peers.borrowed_map().level()) {
             arrival.note_buffered(request_bytes)?;
             tokio::time::sleep(LEVEL_PAUSE).await;
         }
@@ -100,7 +100,7 @@ impl PushTurn {
             let worker = self.0.worker.clone();
             spawn(async move {
                 poll_fn(|cx| ticket.poll(cx)).await;
-                worker.forget_failures(producer);
+                worker.inboxes.forget_failures(producer);
             });
         }
         response

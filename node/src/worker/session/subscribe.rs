@@ -102,7 +102,8 @@ impl Session {
 
     /// Records the progress of event streams at any nodes. Their tickets are the permission.
     pub(crate) async fn report_progress(&self, reports: Vec<StreamProgress>) -> Result<(), Refusal> {
-        self.worker.route_progress(reports).await
+        let me = self.worker.shard.read().config().me.node;
+        StreamProgress::route(reports, me, &self.worker.inboxes, &self.worker.errands).await
     }
 
     /// Checks the first request. Returns the next state of its call. The request takes `request_bytes` until it is served.
@@ -126,10 +127,10 @@ impl Session {
         let agent = agent.to_owned();
         let opening = async move {
             let _request_charge = request_charge;
-            session.worker.pace_subscription().await;
+            session.worker.openings.pace(&session.worker.inboxes).await;
             let Some(vbuckets) = current else { return session.open_after(open, Vec::new(), &agent, charge) };
             InterestKey::of(&open)?;
-            if vbuckets.iter().any(|id| session.worker.is_cut_from(*id)) {
+            if vbuckets.iter().any(|id| session.is_cut_from(*id)) {
                 return Err(session.refuse_read());
             }
             let ends = session.worker.ends(&vbuckets).await?;
@@ -169,7 +170,8 @@ impl<R: Requests> SubscribeCall<R> {
     /// Lets the client use [`Session::report_progress`]. `None` until the subscription is open.
     pub(crate) fn issue_ticket(&self) -> Option<StreamTicket> {
         let State::Open(subscription) = &self.state else { return None };
-        subscription.worker.issue_ticket(subscription.id)
+        let worker = &subscription.worker;
+        StreamTicket::issue(subscription.id, worker.shard.read().config(), &worker.readers)
     }
 
     fn check_aside(&mut self) -> Result<(), Refusal> {

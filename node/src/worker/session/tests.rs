@@ -19,6 +19,7 @@ use super::push::{IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX};
 use super::*;
 use crate::access::Access;
 use crate::threads::Cell;
+use crate::worker::Connection;
 use crate::worker::testing::found;
 
 const USERS: &str = r#"
@@ -45,7 +46,7 @@ fn worker() -> Arc<Worker> {
 }
 
 fn connect(worker: &Arc<Worker>, certificate: &str) -> Result<Session, Refusal> {
-    let connection = worker.connect(None);
+    let connection = Connection::open(worker, None);
     connection.note_tls(true, Some(certificate.to_owned()));
     connection.session(&HeaderMap::new()).now_or_never().unwrap()
 }
@@ -207,7 +208,7 @@ async fn push_is_bound_by_the_rate_limit() {
 #[tokio::test(flavor = "local")]
 async fn joins_have_their_own_limit_and_free_the_place_of_their_connection() {
     let worker = worker();
-    let [first, second] = [worker.connect(None), worker.connect(None)];
+    let [first, second] = [Connection::open(&worker, None), Connection::open(&worker, None)];
     let headers = HeaderMap::new();
     for connection in [&first, &second] {
         connection.note_tls(true, Some("slow".to_owned()));
