@@ -37,7 +37,7 @@ pub(super) fn judge(map: &ClusterMap, cluster: &ClusterStatus, recovery: &Recove
     } else if let Some(aside) = map.aside().filter(|_| dead.is_empty()) {
         set_aside(cluster, map.name_of(aside.node))
     } else if !dead.is_empty() || cluster.under_replicated > 0 {
-        degraded(map, cluster, &dead)
+        degraded(cluster, &dead)
     } else if !recovery.finished.is_empty() {
         let summary = "the cluster has recovered, and all copies are in sync";
         let action = if recovery.finished.empty_vbuckets > 0 {
@@ -187,7 +187,7 @@ fn recovering(recovery: &Recovery, dead: &Names) -> Outlook {
     Outlook { awaited: Vec::from_iter(recovery.awaited.clone()), ..outlook }
 }
 
-fn degraded(map: &ClusterMap, cluster: &ClusterStatus, dead: &Names) -> Outlook {
+fn degraded(cluster: &ClusterStatus, dead: &Names) -> Outlook {
     let names = list(dead, "and");
     let cause = match dead.len() {
         0 => format!("{} vbuckets are copying to regain a replica", cluster.under_replicated),
