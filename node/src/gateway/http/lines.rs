@@ -135,8 +135,10 @@ struct Line<'a> {
 /// Passes each message of a body to `take`. The error names the first invalid line.
 pub(super) fn messages(body: &[u8], mut take: impl FnMut(JsonMessage)) -> Result<(), Refusal> {
     let malformed = |reason: String| Refusal::new(ErrorCode::Malformed, reason);
-    let invalid = |too_many, reason: String| {
-        if reason.contains(TOO_MANY) { Refusal::new(too_many, reason) } else { malformed(reason) }
+    // An error of serde has only a text. A client's words can follow in that text, but never begin it.
+    let invalid = |too_many, place: &str, reason: String| {
+        let code = if reason.starts_with(TOO_MANY) { too_many } else { ErrorCode::Malformed };
+        Refusal::new(code, format!("{place}: {reason}"))
     };
     if matches!(body, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, b'{', ..] | [b'{', 0, ..]) {
         return Err(malformed("the body is UTF-16 or UTF-32: save it as UTF-8".to_owned()));
@@ -145,7 +147,7 @@ pub(super) fn messages(body: &[u8], mut take: impl FnMut(JsonMessage)) -> Result
 
     let (noun, texts): (_, Box<dyn Iterator<Item = &[u8]>>) = if is_array(body) {
         let List::<&RawValue>(elements) = serde_json::from_slice(trim(body))
-            .map_err(|error| invalid(ErrorCode::BatchTooLarge, format!("the body is no JSON array: {error}")))?;
+            .map_err(|error| invalid(ErrorCode::BatchTooLarge, "the body is no JSON array", error.to_string()))?;
         ("element", Box::new(elements.into_iter().map(|raw| raw.get().as_bytes())))
     } else {
         ("line", Box::new(body.split(|byte| *byte == b'\n')))
@@ -160,7 +162,7 @@ pub(super) fn messages(body: &[u8], mut take: impl FnMut(JsonMessage)) -> Result
             let reason = format!("the body has more than {BATCH_MESSAGES_MAX} messages");
             return Err(Refusal::new(ErrorCode::BatchTooLarge, reason));
         }
-        let named = |reason| invalid(ErrorCode::MessageTooLarge, format!("{noun} {number}: {reason}"));
+        let named = |reason| invalid(ErrorCode::MessageTooLarge, &format!("{noun} {number}"), reason);
         let _reservation = Reservation::new(header_bytes(line))?;
         if let Some(message) = message_of_json(line).map_err(named)? {
             take(message);
@@ -312,6 +314,12 @@ mod tests {
             let cut = format!("{start}{}", element.repeat(ELEMENTS_MAX + 1));
             assert_eq!(messages(cut.as_bytes()).unwrap_err().code, code, "{start}");
         }
+    }
+
+    #[test]
+    fn words_of_a_client_do_not_choose_the_code() {
+        let line = format!(r#"{{"key":"k","{TOO_MANY}":1}}"#);
+        assert_eq!(messages(line.as_bytes()).unwrap_err().code, ErrorCode::Malformed);
     }
 
     fn payloads(body: &str) -> Vec<Bytes> {
