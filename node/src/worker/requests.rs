@@ -63,7 +63,8 @@ impl Pushes {
     }
 
     fn caller(&self, push: &Push) -> Caller {
-        let begun = if push.is_read { None } else { self.timer.begin() };
+        let is_measured = !push.is_read && !push.entries.is_empty();
+        let begun = if is_measured { self.timer.begin() } else { None };
         Caller { waker: None, begun }
     }
 
