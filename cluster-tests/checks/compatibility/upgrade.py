@@ -15,6 +15,7 @@ The check also covers:
                status must report that loss beside an old node, after the last upgrade, and after a further restart.
     history    The files of a planned stop must load whole, and a set `--memory` must hold as much history.
     retries    Short tokens, and retries of each kind over HTTP and `PubSub`, must work at nodes of both versions, with and without users.
+    causes     Nodes of both versions must name a missing group and a failed condition, whichever version decides.
     TLS        A cluster with TLS and users must upgrade with its present certificates.
 
 The nodes advertise a port that refuses connections. A client therefore uses only the node that it was given, and this node
@@ -35,6 +36,7 @@ from typing import Any, Protocol, TypeVar
 
 from checks.clients.language_load import Background
 from checks.compatibility.upgrade_bodies import Bodies
+from checks.compatibility.upgrade_causes import check_causes
 from checks.compatibility.upgrade_history import check_history, check_saved_files
 from checks.compatibility.upgrade_jobs import EnqueuedJobs
 from checks.compatibility.upgrade_limits import TimeLimits
@@ -82,7 +84,8 @@ def main() -> None:
         passed = side_by_side(parts)
     passed &= side_by_side({f"accident, {old} old": partial(check_accident, options, old) for old in (0, 1)})
     passed &= side_by_side({"saved": partial(check_saved_files, options.old, options.binary),
-                            "history": partial(check_history, options.old, options.binary)})
+                            "history": partial(check_history, options.old, options.binary),
+                            "causes": partial(check_causes, options.old, options.binary)})
     retries = partial(check_retries, options.old, options.binary, TODAYS_LEVEL)
     passed &= run_part("retries", partial(retries, has_users=False))
     passed &= run_part("retries of users", partial(retries, has_users=True))
