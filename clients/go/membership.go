@@ -232,7 +232,7 @@ func (m *membership) join(server string, limit time.Duration) (joinOutcome, *Err
 			stream.close()
 		}
 	case failure = <-ended:
-		// A group, a new token, or the feature level of a new cluster can follow soon.
+		// A group, a new token, or the feature level of a new cluster of 0.7.0 can follow soon.
 		if !failure.Retry && failure.Cause != CauseNoSuchGroup && failure.Code != CodeUnauthenticated && failure.Code != "UNIMPLEMENTED" {
 			outcome = joinRefused
 		} else if failure.Code == "NOT_READY" || failure.Code == CodeUnreachable && !failure.Unknown {

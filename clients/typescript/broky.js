@@ -1408,7 +1408,7 @@ class Membership {
         Membership.#live.delete(stream);
         if (stream.signal.reason === Membership.#noRoom) return resolve("closed");
         if (!hasJoined && error instanceof BrokyError && lacksRoom(error)) return resolve("full");
-        // A group, a new token, or the feature level of a new cluster can follow soon.
+        // A group, a new token, or the feature level of a new cluster of 0.7.0 can follow soon.
         const mayPass = error?.cause === "NO_SUCH_GROUP" || ["UNAUTHENTICATED", "UNIMPLEMENTED"].includes(error?.code);
         const isRefused = isFinal(error) && !mayPass;
         const failure = error instanceof BrokyError ? error : unreachable(server, error);

@@ -526,13 +526,13 @@ class Cluster(Processes):
             return self.run("push", *arguments, stdin=file)
 
     def create_group(self, name: str, pattern: str, **options: str) -> None:
-        """Creates a group without members. Repeats the call during a failover, and until a new cluster has its feature level."""
+        """Creates a group without members. Repeats the call during a failover."""
         body = json.dumps({"patterns": [pattern], "options": options}).encode()
 
         def is_created() -> bool:
             status, reason = request(self.admins[0], "POST", f"/groups/{name}/create", body, 20, content_type="application/json", **AS_ADMIN)
             if status >= 300:
-                assert status == 503 or b"to be upgraded" in reason, f"group {name} is not created: {status} {reason!r}"
+                assert status == 503, f"group {name} is not created: {status} {reason!r}"
                 print(f"group {name} is not created yet: {reason.decode().strip()}", flush=True)
             return status < 300
 

@@ -13,7 +13,7 @@
 //! A token of `PubSub` stays valid when patterns change, but must not pass for that of an unrelated subscription. So version 3
 //! is version 2 with patterns before the changes: a byte with their length, and then each one after a byte with its own length.
 //!
-//! A reader can also append [suffixes](suffix_of) to its id, so that the node sends only the changes. Nodes before 0.7.0 reject them.
+//! A reader can also append [suffixes](suffix_of) to its id, so that the node sends only the changes.
 
 use std::collections::BTreeSet;
 

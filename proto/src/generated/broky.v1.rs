@@ -542,7 +542,7 @@ pub struct Join {
     #[prost(message, optional, tag = "16")]
     pub subscription: ::core::option::Option<SharedSubscription>,
     /// The member gets its jobs from JOBS_ACTION_TAKE, with its `member_id`. This call only shows that the member lives, and has
-    /// no credit. A node that lacks this field refuses the call.
+    /// no credit.
     #[prost(bool, tag = "17")]
     pub is_taker: bool,
 }

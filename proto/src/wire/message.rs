@@ -139,7 +139,7 @@ impl Fields {
             }
             7 => self.retain = varint32(field, wire_type, reader)? != 0,
             8 => self.ttl_ms = varint32(field, wire_type, reader)? as u32,
-            // Older leaders store a client's field 10 of any type, so another type must not be an error.
+            // Saved messages can have a client's field 10 of any type, so another type must not be an error.
             10 if wire_type == FIXED64 => self.ts_cluster = reader.fixed64()?.cast_signed(),
             11 => {
                 expect_type(field, wire_type, FIXED32)?;

@@ -56,7 +56,7 @@ impl Topic {
     /// The name of the group that serves as the topic's lock.
     pub(crate) fn lock_name(&self) -> String {
         let name = format!("kafka.{}.{}", self.source, self.name);
-        // Release 0.2 uses the plain name. A dot in the source would make it ambiguous.
+        // Stored locks have the plain name. A dot in the source would make it ambiguous.
         match self.source.contains('.') {
             true => group_name::with_hash(&name, &self.key("")),
             false => group_name::shortened(name, &self.key("")),

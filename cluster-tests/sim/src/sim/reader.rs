@@ -57,7 +57,7 @@ pub(super) struct Reader {
     pub(super) missed: u64,
 }
 
-/// Every fourth reader is a client of an older release.
+/// Every fourth reader is a client that does not share positions.
 fn shares_positions(reader: usize) -> bool {
     reader % 4 != 1
 }

@@ -6,7 +6,7 @@
 //! deadlines in a member's list ascend, and only the first one needs a timer.
 //!
 //! **Time limits.** A worker ends a run at the group's `time_limit_ms` itself, because only it knows when the run began. For
-//! older workers, the group does so a little later. It counts from the take, or from a member's first extension.
+//! plain HTTP workers, the group does so a little later. It counts from the take, or from a member's first extension.
 //!
 //! **Back-off.** The first failure of a job may be an accident, so by default the group redelivers it at once. After
 //! each further nack without a delay, the job waits twice as long as before. Jitter shortens each wait by up to a

@@ -28,7 +28,7 @@ pub struct LoadReport {
     pub is_partial: bool,
     /// Whether the report omits all keys, because the caller may be unable to reach the client port.
     pub hides_keys: bool,
-    /// The nodes that did not answer, or whose version lacks this report.
+    /// The nodes that did not answer.
     pub silent: Vec<String>,
 }
 

@@ -25,7 +25,7 @@ pub(super) struct Worker {
     pub(super) extend_at: Timestamp,
     /// Whether the worker takes no further job, and leaves after its present ones.
     pub(super) is_stopping: bool,
-    /// An older worker leaves the time limit to the group.
+    /// A plain HTTP worker leaves the time limit to the group.
     knows_time_limit: bool,
     /// The process does nothing before this time. Its calls stay open.
     frozen_until: Timestamp,
@@ -77,7 +77,7 @@ impl World {
         self.extend_runs(at);
         self.send_crew_requests(at);
         let this = &mut self.crew.workers[at];
-        // An operator restarts an older worker whose handlers all hang for ever. It may be the only worker.
+        // An operator restarts a plain worker whose handlers all hang for ever. It may be the only worker.
         this.is_stopping |= self.nemesis.is_calm && this.link.protocol == Protocol::Stream && this.is_stuck();
         if self.nemesis.is_calm || !self.crew.has_accidents {
             return;
