@@ -23,7 +23,7 @@ FROM root AS prebuilt
 ARG BINARY=target/static/release/broky
 COPY ${BINARY} /broky
 
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN scripts/build-static

@@ -15,7 +15,7 @@ concurrency:
 
 env:
   # A newer clippy has more lints.
-  RUST: "1.95"
+  RUST: "1.100"
 
 jobs:
   gate:

@@ -11,7 +11,7 @@ permissions:
   contents: read
 
 env:
-  RUST: "1.95"
+  RUST: "1.100"
 
 jobs:
   long:

@@ -25,7 +25,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.12"
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: pip install -r python/requirements-build.txt
       - run: python scripts/release --tag "$GITHUB_REF_NAME"
       - if: runner.os == 'Linux'

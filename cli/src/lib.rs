@@ -28,7 +28,6 @@ pub use broky_tools::lbroker;
 use crate::args::{Args, Command};
 
 /// Runs the command that the arguments of this process name, and returns its exit code.
-#[must_use]
 pub fn main() -> std::process::ExitCode {
     say::take_panics();
     say::set_drop_counter(broky_node::count_dropped_log_lines);

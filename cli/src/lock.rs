@@ -86,7 +86,10 @@ async fn supervise(args: &LockArgs, lock: &Lock, signals: &mut Signals<Ending>) 
         tokio::select! {
             biased;
             () = lock.lost() => break None,
-            status = &mut ended => break Some(status??).filter(|_| lock.is_held()),
+            status = &mut ended => {
+                let status = status??;
+                break lock.is_held().then_some(status);
+            }
             ending = signals.next() => match ending {
                 // The terminal has sent Ctrl-C to the command too.
                 Ending::Interrupt if io::stdin().is_terminal() || io::stderr().is_terminal() => {}

@@ -66,7 +66,8 @@ impl Secrets {
         for name in ["ca.key", "n1.key", "n2.key", "app.key", "ops.key"] {
             let text = fs::read_to_string(folder.file(name)).unwrap();
             let body: String = text.lines().filter(|line| !line.starts_with("-----")).collect();
-            let pieces = body.as_bytes().chunks_exact(PIECE).map(|piece| String::from_utf8(piece.to_vec()).unwrap());
+            let pieces =
+                body.as_bytes().as_chunks::<PIECE>().0.iter().map(|piece| String::from_utf8(piece.to_vec()).unwrap());
             secrets.extend(pieces.map(|piece| (name.to_owned(), piece)));
         }
         // An error or a log line can also show bytes as numbers.

@@ -102,7 +102,7 @@ pub fn decode(bytes: Bytes) -> Result<(u64, Bytes, Push), ForwardError> {
     push.epochs = epochs.into_iter().map(Epoch).collect();
     push.user = UserId(forward.user);
     let other_form = (ProducerId(forward.other_producer), Sequence(forward.other_sequence));
-    push.other_form = Some(other_form).filter(|_| forward.other_producer != 0);
+    push.other_form = (forward.other_producer != 0).then_some(other_form);
     Ok((forward.part, forward.push, push))
 }
 

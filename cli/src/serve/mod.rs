@@ -261,7 +261,8 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     config.mqtt_order = args.mqtt_order.clone();
     config.memory_bytes =
         args.memory.or(limit.as_ref().map(MemoryLimit::default_for_messages)).unwrap_or(config.memory_bytes);
-    config.release_memory = Some(broky_allocator::release);
+    // By itself, the allocator returns its free memory only after a second or more.
+    config.release_memory = Some(|| mimalloc::collect(true));
     config.message_bytes_max = args.message_max;
     config.vbuckets = vbuckets.unwrap_or(VBucketCount::DEFAULT);
     config.workers = args.workers.and_then(NonZeroU16::new);

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use broky_ring::level::Level;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
 use crate::clients::cut_for_long;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use broky_ring::level::Level;
 use broky_ring::member::Copies;
+use rand::RngExt as _;
 
 use crate::Report;
 use crate::accidents::{
@@ -225,7 +226,7 @@ fn namesakes_reach_the_majority_at_once(world: &mut World) -> Outcome {
 fn founder_is_cut_off(world: &mut World) -> Outcome {
     lose(world, &[1, 2])?;
     world.until_logged(seconds(10), &["founding"])?;
-    let moment = Duration::from_millis(rand::Rng::random_range(&mut world.rng, 0..40));
+    let moment = Duration::from_millis(world.rng.random_range(0..40));
     world.pass(moment)?;
     world.cut(&[0], &[1, 2], Cut::Drop);
     world.pass(seconds(15))
@@ -425,7 +426,7 @@ fn all_machines_are_replaced_under_new_names(world: &mut World) -> Outcome {
 fn node_is_cut_off_until_it_has_left(world: &mut World) -> Outcome {
     await_level(world)?;
     for lost in [0, 2] {
-        let absent = rand::Rng::random_range(&mut world.rng, 0..4);
+        let absent = world.rng.random_range(0..4);
         let others = all_but(world, absent);
         world.cut(&[absent], &others, Cut::Drop);
         await_departure(world, absent)?;
@@ -441,7 +442,7 @@ fn node_is_cut_off_until_it_has_left(world: &mut World) -> Outcome {
 fn node_is_stopped_until_it_has_left(world: &mut World) -> Outcome {
     await_level(world)?;
     for lost in [0, 2] {
-        let absent = rand::Rng::random_range(&mut world.rng, 0..4);
+        let absent = world.rng.random_range(0..4);
         world.stop_and_save(absent);
         await_departure(world, absent)?;
         lose(world, &all_but(world, absent)[..lost])?;
@@ -485,7 +486,7 @@ fn only_the_last_machine_returns(world: &mut World) -> Outcome {
 fn founders_die(world: &mut World) -> Outcome {
     lose(world, &world.production())?;
     world.until_logged(seconds(10), &["founding"])?;
-    let moment = Duration::from_millis(rand::Rng::random_range(&mut world.rng, 0..30));
+    let moment = Duration::from_millis(world.rng.random_range(0..30));
     world.pass(moment)?;
     lose(world, &[0, 1, 2])
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use broky_control::BoxFuture;
 use broky_control::host::{Connection, Dialled};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{mpsc, oneshot};
 

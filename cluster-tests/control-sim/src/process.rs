@@ -17,7 +17,7 @@ use broky_ring::command::Command;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
 use rand::rngs::SmallRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;

@@ -6,7 +6,7 @@ use broky_control::DEAD_AFTER;
 use broky_ring::member::Copies;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::accidents::Accident;
 use crate::clocks::WallClocks;

@@ -11,7 +11,7 @@ use broky_proto::id::{ClusterId, VBucketCount};
 use broky_ring::level::Level;
 use broky_ring::member::{Addresses, Zone};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::Report;
 use crate::journal::{self, Line};

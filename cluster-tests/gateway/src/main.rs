@@ -109,7 +109,7 @@ async fn push(producer: &Producer, prefix: &str, count: usize, round: u64) -> Re
 /// Sends on a schedule, so that a stall counts for each message that it delays.
 async fn probe(producer: Arc<Producer>, times: mpsc::UnboundedSender<Duration>) {
     let mut ticks = tokio::time::interval(PROBE_PERIOD);
-    for number in 0_u64.. {
+    for number in 0..=u64::MAX {
         ticks.tick().await;
         let producer = Arc::clone(&producer);
         let times = times.clone();

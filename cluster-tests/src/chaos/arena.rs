@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use broky_proto::id::{Member, VBucketId};
 use broky_ring::map::ClusterMap;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::audits::registered;
 use super::crowd::Crowd;

@@ -13,7 +13,7 @@ use broky_proto::id::{Lineage, Token, VBucketCount};
 use broky_proto::system::group_partition;
 use broky_ring::lineage::STRETCH_BITS;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rustc_hash::FxHashSet;
 use tokio::sync::watch;
 

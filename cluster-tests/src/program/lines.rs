@@ -1,7 +1,7 @@
 //! The lines that tests push, and that members of groups print.
 
 use rand::rngs::SmallRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 
 use super::process::Process;
 

@@ -38,7 +38,7 @@ pub(crate) struct Server {
 type Answered<T> = Result<Response<T>, Status>;
 
 fn encode(value: &impl Serialize) -> Result<bytes::Bytes, Status> {
-    postcard::to_stdvec(value).map(Into::into).map_err(|_| Status::internal("cannot be encoded"))
+    postcard::to_vec(value).map(Into::into).map_err(|_| Status::internal("cannot be encoded"))
 }
 
 fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, Status> {

@@ -137,8 +137,9 @@ pub(crate) fn stable_hash(value: &impl Serialize) -> u64 {
     (hash ^ hash >> 32).max(1)
 }
 
-pub(crate) fn serialize(value: &impl Serialize, head: Vec<u8>) -> Vec<u8> {
-    postcard::to_extend(value, head).unwrap_or_else(|error| unreachable!("plain data has no encoding: {error}"))
+pub(crate) fn serialize(value: &impl Serialize, mut head: Vec<u8>) -> Vec<u8> {
+    postcard::to_extend(value, &mut head).unwrap_or_else(|error| unreachable!("plain data has no encoding: {error}"));
+    head
 }
 
 #[cfg(test)]

@@ -148,7 +148,7 @@ pub(crate) fn state_records<'a>(logs: &'a Logs, retained: &'a Retained) -> impl 
 
 fn producer_records(id: VBucketId, replica: &Replica) -> impl Iterator<Item = SavedRecord<'_>> {
     let dedup = replica.dedup();
-    let mut next = Some(Offset::ZERO).filter(|_| !dedup.is_empty());
+    let mut next = (!dedup.is_empty()).then_some(Offset::ZERO);
     std::iter::from_fn(move || {
         let from = next?;
         let offsets = dedup.next_part(from, PART_ENTRIES);

@@ -102,7 +102,7 @@ impl Meter {
         let add = |sent_at_ns: u64| sent_at_ns.max(now_ns).saturating_add(cost_ns).min(latest_ns);
         // The closure always returns `Some`, so `Err` never occurs. Matching both variants avoids an `unwrap`.
         let (Ok(before) | Err(before)) =
-            self.sent_at_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |before| Some(add(before)));
+            self.sent_at_ns.try_update(Ordering::Relaxed, Ordering::Relaxed, |before| Some(add(before)));
         Duration::from_nanos(add(before) - now_ns).saturating_sub(AHEAD_MAX)
     }
 
@@ -111,7 +111,7 @@ impl Meter {
     pub fn connect(self: &Arc<Self>) -> Result<CountedConnection, usize> {
         let max = self.limit.connections.map_or(usize::MAX, NonZeroUsize::get);
         let add = |count: usize| (count < max).then_some(count + 1);
-        match self.connections.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add) {
+        match self.connections.try_update(Ordering::Relaxed, Ordering::Relaxed, add) {
             Ok(_) => Ok(CountedConnection(self.clone())),
             Err(_) => Err(max),
         }

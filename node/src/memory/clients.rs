@@ -66,7 +66,7 @@ impl ClientMemory {
             Purpose::Call => 8,
         };
         let add = |used: usize| Some(used + bytes).filter(|used| *used <= self.bytes_max / 8 * eighths);
-        if self.used_bytes.fetch_update(Relaxed, Relaxed, add).is_ok() {
+        if self.used_bytes.try_update(Relaxed, Relaxed, add).is_ok() {
             return Ok(Charge { memory: self.clone(), bytes });
         }
         self.refused.fetch_add(1, Relaxed);

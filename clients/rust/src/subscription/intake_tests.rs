@@ -2,7 +2,6 @@ use broky_proto::id::{Epoch, Lineage, VBucketId as Id};
 use broky_proto::v1::{Confirmed, Cursor, Delivery, GapReason, Message, Resume};
 use broky_proto::wire::{Stored, append_stored};
 use bytes::{BufMut as _, BytesMut};
-use prost::Message as _;
 
 use super::*;
 

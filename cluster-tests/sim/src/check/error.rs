@@ -1,5 +1,6 @@
 //! Errors that prevent the checker from judging a history.
 
+use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
 
@@ -7,6 +8,8 @@ use thiserror::Error;
 
 use super::finding::Origin;
 use crate::history::HistoryError;
+
+pub(super) type DecodeError = postcard::DeserializerError<postcard::UnexpectedEnd, Infallible>;
 
 /// The checker cannot judge the history, so there is no verdict. Fix the program that recorded the history, and repeat
 /// the run.
@@ -55,7 +58,7 @@ pub enum CheckError {
         /// The damaged file.
         path: PathBuf,
         /// The decoder's error.
-        error: postcard::Error,
+        error: DecodeError,
     },
 }
 

@@ -17,10 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::error::CheckError;
-
-/// Size of the buffer for one encoded record, in bytes. Every record type of [`super::compact`] needs less.
-const RECORD_BYTES_MAX: usize = 512;
+use super::error::{CheckError, DecodeError};
 
 /// A folder for records that do not fit into memory. The first write creates the folder. Dropping this value removes
 /// the folder with its content.
@@ -68,7 +65,6 @@ pub(crate) struct Spool<T> {
     partitions: Vec<Partition>,
     /// When the records of a partition reach this size in memory, the checker writes them to disk.
     gathered_bytes_max: usize,
-    encoded: [u8; RECORD_BYTES_MAX],
     records: PhantomData<fn(T) -> T>,
 }
 
@@ -86,7 +82,6 @@ impl<T: Serialize + DeserializeOwned> Spool<T> {
             name,
             partitions: std::iter::repeat_with(Partition::default).take(partitions).collect(),
             gathered_bytes_max,
-            encoded: [0; RECORD_BYTES_MAX],
             records: PhantomData,
         }
     }
@@ -95,9 +90,8 @@ impl<T: Serialize + DeserializeOwned> Spool<T> {
     pub(crate) fn push(&mut self, number: usize, record: &T) -> Result<(), CheckError> {
         let at = number % self.partitions.len();
         let Some(partition) = self.partitions.get_mut(at) else { return Ok(()) };
-        let encoded = postcard::to_slice(record, &mut self.encoded)
-            .map_err(|error| CheckError::Damaged { path: self.scratch.path.join(self.name), error })?;
-        partition.gathered.extend_from_slice(encoded);
+        postcard::to_extend(record, &mut partition.gathered)
+            .unwrap_or_else(|error| unreachable!("plain data has no encoding: {error}"));
         partition.count += 1;
         if partition.gathered.len() >= self.gathered_bytes_max {
             partition.file = Some(self.scratch.append(&format!("{}-{at}", self.name), &partition.gathered)?);
@@ -122,7 +116,7 @@ impl<T: Serialize + DeserializeOwned> Spool<T> {
     }
 }
 
-fn decode<T: DeserializeOwned>(mut bytes: &[u8], records: &mut Vec<T>) -> Result<(), postcard::Error> {
+fn decode<T: DeserializeOwned>(mut bytes: &[u8], records: &mut Vec<T>) -> Result<(), DecodeError> {
     while !bytes.is_empty() {
         let (record, rest) = postcard::take_from_bytes(bytes)?;
         records.push(record);

@@ -118,7 +118,7 @@ impl World {
 
     /// The size of the map's changes since a version.
     fn change_bytes(&self, since: MapVersion) -> usize {
-        postcard::to_stdvec(&self.metadata.map().diff(since)).unwrap().len()
+        postcard::to_vec(&self.metadata.map().diff(since)).unwrap().len()
     }
 }
 

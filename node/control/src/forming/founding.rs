@@ -93,14 +93,14 @@ impl Forming {
             group: id.0.to_vec().into(),
             cluster: plan.seed.state().map().cluster().0.to_vec().into(),
             founder: Some(self.peers.process()),
-            seed: postcard::to_stdvec(&seed).map_err(|_| FoundingError::Seed)?.into(),
+            seed: postcard::to_vec(&seed).map_err(|_| FoundingError::Seed)?.into(),
             ..Default::default()
         };
         if let Some((previous, last, MapVersion(map_version))) = plan.previous {
             request.previous = previous.0.to_vec().into();
             request.last = last.map(pb_log_id);
             request.map_version = map_version;
-            request.ancestry = postcard::to_stdvec(&plan.ancestry).map_err(|_| FoundingError::Seed)?.into();
+            request.ancestry = postcard::to_vec(&plan.ancestry).map_err(|_| FoundingError::Seed)?.into();
         }
         let founded = self.collect_and_initialize(&plan, id, &request).await;
         if founded.is_err() {

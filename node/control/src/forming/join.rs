@@ -319,7 +319,7 @@ impl Forming {
                     cluster: group.cluster.0.to_vec().into(),
                     group: group.id.0.to_vec().into(),
                     member: Some(pb_member(member)),
-                    map: postcard::to_stdvec(&(&map, &map.losses)).unwrap_or_default().into(),
+                    map: postcard::to_vec(&(&map, &map.losses)).unwrap_or_default().into(),
                     origin: Some(origin_of(&map)),
                     clocks: self.gossip.own_clocks(),
                     ..answer(pb::Joining::Done)

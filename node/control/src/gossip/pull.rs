@@ -78,7 +78,7 @@ impl Gossip {
 /// The facts about a map that its bytes omit.
 pub(crate) fn origin_of(diff: &MapDiff) -> pb::MapOrigin {
     pb::MapOrigin {
-        ancestry: postcard::to_stdvec(&diff.ancestry).unwrap_or_default().into(),
+        ancestry: postcard::to_vec(&diff.ancestry).unwrap_or_default().into(),
         level: diff.level.0,
         aside: diff.aside.map(pb_member),
     }

@@ -93,7 +93,7 @@ impl Route {
             from: self.from.0,
             to: self.to.0,
             kind: kind.into(),
-            payload: postcard::to_stdvec(request).map_err(|_| Failure::Malformed)?.into(),
+            payload: postcard::to_vec(request).map_err(|_| Failure::Malformed)?.into(),
             has_quorum: self.has_quorum(),
         };
         let address = self.groups.address_of(self.group, &self.peer);

@@ -45,7 +45,7 @@ impl Groups {
             return group.write(request).await;
         }
         let (_, leader) = group.leader().ok_or(ProposeError::NoLeader)?;
-        let request = postcard::to_stdvec(&request).map_err(|_| ProposeError::NoLeader)?;
+        let request = postcard::to_vec(&request).map_err(|_| ProposeError::NoLeader)?;
         let request = pb::ProposeRequest { group: group.id.0.to_vec().into(), request: request.into() };
         let call = |mut client: crate::peer::Client| async move { client.propose(request).await };
         match self.peers.ask(&leader.address, timing::COMMIT + timing::CALL, call).await {

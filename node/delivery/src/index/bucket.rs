@@ -73,7 +73,7 @@ impl<V: Copy + Ord> Bucket<V> {
         }
         // A gram can occur several times in the text. Remove duplicates, so that each glob is tried only once.
         let grams = text.array_windows::<4>().filter_map(|gram| self.by_gram.get_key_value(gram));
-        let mut grams = grams.collect::<SmallVec<[_; GRAMS_INLINE]>>();
+        let mut grams = grams.collect::<SmallVec<_, GRAMS_INLINE>>();
         grams.sort_unstable_by_key(|(gram, _)| **gram);
         grams.dedup_by_key(|(gram, _)| **gram);
         for (_, globs) in grams {

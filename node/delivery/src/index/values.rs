@@ -11,7 +11,7 @@ use super::text_map::Slot;
 /// The sorted values that the index stores for one pattern, such as interest ids. Most patterns have one or two values,
 /// which need no allocation.
 #[derive(Debug)]
-pub(super) struct Values<V>(SmallVec<[V; 2]>);
+pub(super) struct Values<V>(SmallVec<V, 2>);
 
 impl<V: Copy + Ord> Values<V> {
     /// Adds `value`. Returns false if it was present.

@@ -67,7 +67,7 @@ impl ProducerCounts {
         for vbucket in vbuckets.iter() {
             let Some(replica) = logs.replica_mut(vbucket) else { continue };
             replica.age_retries();
-            self.aged.extend(Some(vbucket).filter(|_| !replica.dedup().is_empty()));
+            self.aged.extend((!replica.dedup().is_empty()).then_some(vbucket));
             self.count(logs, vbucket);
         }
         self.aged.sort_by_key(|vbucket| self.sizes.at(*vbucket).producers + self.sizes.at(*vbucket).keys);
@@ -87,7 +87,7 @@ impl ProducerCounts {
         let may_have_more = self.room.has_excess_keys() && dedup.forget_old_keys()
             || self.room.has_excess_producers() && dedup.forget_old_producers();
         stats.forgotten_producers += (before - dedup.len()) as u64;
-        self.aged.extend(Some(vbucket).filter(|_| may_have_more));
+        self.aged.extend(may_have_more.then_some(vbucket));
         self.count(logs, vbucket);
     }
 }

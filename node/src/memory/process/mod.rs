@@ -152,7 +152,7 @@ pub(crate) fn note_transfer(bytes: usize) {
 #[cold]
 fn report(bytes: usize) {
     let Some(guard) = GUARD.get() else { return };
-    if guard.allowed_bytes.fetch_update(Relaxed, Relaxed, |allowed| allowed.checked_sub(bytes)).is_err() {
+    if guard.allowed_bytes.try_update(Relaxed, Relaxed, |allowed| allowed.checked_sub(bytes)).is_err() {
         guard.check();
     }
 }

@@ -28,12 +28,12 @@ pub(super) fn is_usual_in_name(character: char) -> bool {
 /// This is the last common name, because a subject goes from the general to the specific. cert-manager and SPIFFE issue
 /// certificates without one. Their name is the first URI, email address or DNS name, in this order of preference.
 pub(crate) fn holder(certificate: &CertificateDer<'_>) -> Option<String> {
-    let parsed = Certificate::from_der(certificate).ok()?.tbs_certificate;
-    let mut parts = parsed.subject.0.iter().flat_map(|part| part.0.iter());
-    if let Some(name) = parts.rfind(|part| part.oid.to_string() == COMMON_NAME) {
+    let whole = Certificate::from_der(certificate).ok()?;
+    let parsed = whole.tbs_certificate();
+    if let Some(name) = parsed.subject().iter().filter(|part| part.oid.to_string() == COMMON_NAME).last() {
         return String::from_utf8(name.value.value().to_vec()).ok();
     }
-    let alternatives = parsed.get::<SubjectAltName>().ok()?.map(|(_, names)| names.0).unwrap_or_default();
+    let alternatives = parsed.get_extension::<SubjectAltName>().ok()?.map(|(_, names)| names.0).unwrap_or_default();
     let ranked = alternatives.iter().filter_map(|name| match name {
         GeneralName::UniformResourceIdentifier(uri) => Some((0, uri)),
         GeneralName::Rfc822Name(address) => Some((1, address)),
@@ -41,19 +41,19 @@ pub(crate) fn holder(certificate: &CertificateDer<'_>) -> Option<String> {
         _ => None,
     });
     let best = ranked.min_by_key(|(rank, _)| *rank);
-    Some(best.map_or_else(|| parsed.subject.to_string(), |(_, name)| name.to_string()))
+    Some(best.map_or_else(|| parsed.subject().to_string(), |(_, name)| name.to_string()))
 }
 
 /// When a certificate expires. `None` when the certificate cannot be parsed.
 pub(crate) fn expires(certificate: &[u8]) -> Option<SystemTime> {
     let parsed = Certificate::from_der(certificate).ok()?;
-    Some(UNIX_EPOCH + parsed.tbs_certificate.validity.not_after.to_unix_duration())
+    Some(UNIX_EPOCH + parsed.tbs_certificate().validity().not_after.to_unix_duration())
 }
 
 /// Whether a certificate lists the use as a server and the use as a client (extended key usage).
 pub(crate) fn lists_both_uses(certificate: &CertificateDer<'_>) -> bool {
     let parsed = Certificate::from_der(certificate).ok();
-    let listed = parsed.and_then(|parsed| parsed.tbs_certificate.get::<ExtendedKeyUsage>().ok()?);
+    let listed = parsed.and_then(|parsed| parsed.tbs_certificate().get_extension::<ExtendedKeyUsage>().ok()?);
     listed.is_some_and(|(_, uses)| SERVER_AND_CLIENT.iter().all(|id| uses.0.iter().any(|it| it.to_string() == *id)))
 }
 
@@ -67,17 +67,17 @@ pub(crate) fn has_form_of_node(certificate: &CertificateDer<'_>) -> bool {
     let is_host = name.chars().all(|it| it.is_ascii_alphanumeric() || "-.".contains(it));
     let is_usual = name.chars().all(is_usual_in_name);
     let addresses = if is_host { hosts.strip_suffix(&[name]) } else { Some(&hosts[..]) };
-    let extensions = parsed.tbs_certificate.extensions.iter().flatten().map(|it| it.extn_id.to_string());
+    let extensions = parsed.tbs_certificate().extensions().into_iter().flatten().map(|it| it.extn_id.to_string());
     is_usual
         && extensions.eq(NODE_EXTENSIONS)
-        && parsed.tbs_certificate.issuer.to_string() == format!("CN={CA_NAME}")
+        && parsed.tbs_certificate().issuer().to_string() == format!("CN={CA_NAME}")
         && addresses.is_some_and(|addresses| addresses.ends_with(&local))
 }
 
 /// The DNS names and IP addresses that a certificate lists. DNS names are in lower case.
 pub(crate) fn hosts(certificate: &CertificateDer<'_>) -> Vec<String> {
     let parsed = Certificate::from_der(certificate).ok();
-    let listed = parsed.and_then(|parsed| parsed.tbs_certificate.get::<SubjectAltName>().ok()?);
+    let listed = parsed.and_then(|parsed| parsed.tbs_certificate().get_extension::<SubjectAltName>().ok()?);
     let host = |name: &GeneralName| match name {
         GeneralName::DnsName(name) => Some(name.as_str().to_ascii_lowercase()),
         GeneralName::IpAddress(address) => {

@@ -77,7 +77,7 @@ fn chunks_of_several_producers_stay_whole() {
         ended.with_code(0);
     }
     let output = consumer.wait().with_code(0).stdout;
-    for letter in [b'a', b'b', b'c'] {
+    for letter in *b"abc" {
         let chunks = output.chunks(16).filter(|chunk| chunk[0] == letter);
         assert_eq!(chunks.flatten().copied().collect::<Vec<_>>(), records(char::from(letter), 200));
     }

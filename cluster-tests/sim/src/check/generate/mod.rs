@@ -12,7 +12,7 @@ mod readers;
 
 use broky_proto::id::{Epoch, Lineage, Offset, ProducerId, Sequence, Token, VBucketCount, VBucketId};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use self::cluster::Nodes;
 use self::readers::Reader;

@@ -3,7 +3,7 @@
 
 use broky_proto::id::{Lineage, Offset, VBucketId};
 use broky_ring::lineage::lineage_base;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::{CLUSTER, Generate, Process, World, role_name};
 use crate::history::{

@@ -126,7 +126,7 @@ impl Pusher {
 
     /// Replaces each message that leaves the buffer. The cluster may reject the messages, or let them wait.
     async fn refill(&self, settled_bytes: &AtomicU64) {
-        for turn in 0_u64.. {
+        for turn in 0..=u64::MAX {
             if self.producer.push_detached(MessageRef::new(self.key(turn).as_bytes(), &self.payload)).await.is_err() {
                 tokio::time::sleep(PERIOD).await;
             }

@@ -53,7 +53,7 @@ impl Offer {
 
     /// Encodes the offer, with a length prefix of one byte.
     fn encode(&self) -> io::Result<Vec<u8>> {
-        let mut bytes = postcard::to_stdvec(self).map_err(io::Error::other)?;
+        let mut bytes = postcard::to_vec(self).map_err(io::Error::other)?;
         bytes.insert(0, u8::try_from(bytes.len()).map_err(io::Error::other)?);
         Ok(bytes)
     }

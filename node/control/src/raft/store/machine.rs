@@ -345,7 +345,7 @@ mod tests {
         });
         let losses = seed.state().map().losses().clone();
         assert_eq!(losses.vbuckets().len(), 2);
-        let request = postcard::from_bytes(&postcard::to_stdvec(&Request::seed(seed)).unwrap()).unwrap();
+        let request = postcard::from_bytes(&postcard::to_vec(&Request::seed(seed)).unwrap()).unwrap();
         let store = store();
         let mut machine = MachineStore::load(store.clone(), None).unwrap();
         machine.apply([Entry { log_id: id(1), payload: EntryPayload::Normal(request) }]).await.unwrap();

@@ -449,7 +449,7 @@ fn opening(path: &Path, error: redb::DatabaseError) -> StoreError {
 fn seal<T: Serialize>(value: &T) -> Vec<u8> {
     // This cannot fail: postcard rejects only sequences of unknown length and errors of custom encoders, and the stored
     // types have neither.
-    let bytes = postcard::to_stdvec(value).unwrap_or_default();
+    let bytes = postcard::to_vec(value).unwrap_or_default();
     [&crc32fast::hash(&bytes).to_be_bytes(), bytes.as_slice()].concat()
 }
 
