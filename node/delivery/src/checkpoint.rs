@@ -27,6 +27,8 @@ pub(crate) struct Checkpoint {
     pub(crate) number: u64,
     /// The value of `Blocks::bytes_total` at the checkpoint.
     at_bytes: u64,
+    /// Whether a flood has followed the checkpoint. One at another leader adds no block here.
+    pub(crate) is_outdated: bool,
     /// Framed deliveries, with and without the cursors.
     whole: Bytes,
     name: Bytes,
@@ -45,7 +47,7 @@ impl Checkpoint {
     ) -> Bytes {
         let is_old = feed.blocks.bytes_total - self.at_bytes > config.cursor_interval_bytes / 4;
         let may_repeat = reader.has_asked && reader.has_checkpoint;
-        if is_old || self.number <= reader.checkpoint && !may_repeat {
+        if is_old || self.is_outdated || self.number <= reader.checkpoint && !may_repeat {
             self.renew(feed, config.shard);
         }
         if self.readers.len() >= CLIENTS_MAX {
@@ -73,6 +75,6 @@ impl Checkpoint {
             frame::encode(&v1::Delivery { checkpoint: Some(Box::new(checkpoint)), ..v1::Delivery::default() })
         };
         let at_bytes = feed.blocks.bytes_total;
-        *self = Self { number, at_bytes, whole: encode(Some(packed)), name: encode(None), readers: BTreeMap::new() };
+        *self = Self { number, at_bytes, whole: encode(Some(packed)), name: encode(None), ..Self::default() };
     }
 }

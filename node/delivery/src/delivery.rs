@@ -334,6 +334,12 @@ impl Delivery {
         }
     }
 
+    /// Handles a flood that has replaced a quarter of a leader's log. Each reader gets new cursors with its next heartbeat.
+    pub fn note_flood(&mut self) {
+        self.readers.flooded_slots = crate::HEARTBEAT_SLOTS;
+        self.checkpoint.is_outdated = true;
+    }
+
     /// Counts a heartbeat period for one share of the subscriptions, and adds the readers whose cursors are due to
     /// `wake`. It takes [`crate::HEARTBEAT_SLOTS`] calls to reach all subscriptions. Returns whether the consumer groups need a
     /// round of cursors.

@@ -24,6 +24,8 @@ pub(crate) struct Readers {
     table: Slab<(u32, Subscription)>,
     generation: u32,
     heartbeat_slot: usize,
+    /// In so many of the next slots, all cursors are due, because a flood can soon evict the positions of the readers.
+    pub(crate) flooded_slots: usize,
     /// Subscriptions that cannot start yet, because a vbucket that may hold matching messages is not readable. Also
     /// those whose interest a relaying leader has not confirmed yet.
     pub(crate) waiting: BTreeSet<(InterestId, SubscriptionId)>,
@@ -136,17 +138,19 @@ impl Readers {
     }
 
     /// Counts a heartbeat period for one slot of the subscriptions, and wakes those whose cursors are due. The cursors
-    /// are due after `interval_bytes` of new blocks, or after [`CURSORS_EVERY_HEARTBEATS`] periods with any new block.
+    /// are due after a flood, after `interval_bytes` of new blocks, or after [`CURSORS_EVERY_HEARTBEATS`] periods with any new block.
     pub(crate) fn handle_heartbeat(&mut self, bytes_total: u64, interval_bytes: u64, wake: &mut Vec<SubscriptionId>) {
         let slot = self.heartbeat_slot;
         self.heartbeat_slot = (slot + 1) % HEARTBEAT_SLOTS;
+        let is_flooded = self.flooded_slots > 0;
+        self.flooded_slots = self.flooded_slots.saturating_sub(1);
         for index in (slot..self.table.capacity()).step_by(HEARTBEAT_SLOTS) {
             let Some((generation, subscription)) = self.table.get_mut(index) else { continue };
             let heartbeats = &mut subscription.heartbeats;
             heartbeats.since_cursors = heartbeats.since_cursors.saturating_add(1);
             let moved = bytes_total - heartbeats.cursors_at_bytes;
             let is_due = moved >= interval_bytes || heartbeats.since_cursors >= CURSORS_EVERY_HEARTBEATS;
-            heartbeats.is_due |= moved > 0 && is_due && !subscription.is_source;
+            heartbeats.is_due |= (is_flooded || moved > 0 && is_due) && !subscription.is_source;
             // No block wakes a reader that is overtaken, or whose end offsets only unwanted messages reach.
             // A reader that waits for its beginning or for its history has nothing to do, and a failover makes thousands of them.
             let is_waiting = subscription.opening.is_some() || subscription.filling.is_some();

@@ -9,6 +9,7 @@
 //! - News has waited for long.
 //!
 //! All shards take part in each round, so that a group stores one record for all of them.
+//! In the first two cases, all other readers get their cursors too. Otherwise their next resume could report a false gap.
 
 use broky_proto::data_v1::News;
 
@@ -43,6 +44,7 @@ impl Feeder<'_> {
             News::Unspecified | News::None => {}
             News::Some => self.delivery.note_news(),
             News::Urgent => {
+                self.delivery.note_flood();
                 self.config.memory.request_round();
                 self.follow_rounds(out);
             }
@@ -55,6 +57,7 @@ impl Feeder<'_> {
         let rounds = self.config.memory.rounds();
         let before = std::mem::replace(&mut self.turnover.rounds, rounds);
         if rounds.quarters != before.quarters {
+            self.delivery.note_flood();
             self.delivery.relays().pass_news(News::Urgent);
             out.collect_woken_relays(self.delivery);
             self.turnover.copied.expire(self.config, &self.memory.arenas, self.delivery);

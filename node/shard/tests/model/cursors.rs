@@ -147,3 +147,19 @@ fn client_gets_no_cursors_for_little_news() {
     let mut client = Source { pair, node: LEADER, id };
     assert_eq!([client.after(Duration::from_secs(5)), client.after(LONG)], [vec![], vec![1]]);
 }
+
+#[test]
+fn client_gets_cursors_soon_after_a_flood_at_any_leader() {
+    for node in [LEADER, OTHER] {
+        let mut pair = Pair::new(MEMORY_BYTES);
+        let open = v1::Open { patterns: vec!["job".into()], ..v1::Open::default() };
+        let shard = if node == LEADER { &mut pair.leader } else { &mut pair.other };
+        let id = shard.open_subscription(open, &mut pair.outs[node]).unwrap();
+        pair.carry();
+        let mut client = Source { pair, node, id };
+        assert_eq!(client.cursors(), []);
+        (0..4).for_each(|_| drop(client.pair.push(vec![message("other", MEMORY_BYTES / 16)])));
+        assert_eq!(client.after(Duration::from_secs(1)), [4], "at node {node}");
+        assert_eq!(client.after(Duration::from_secs(5)), []);
+    }
+}
