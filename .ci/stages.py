@@ -179,6 +179,11 @@ TABLE = [
     Stage("waits", GATE, STRAINS, "each kind of client leaves a node that is cut off, and reads from a lone survivor",
           f"scripts/check waits --binary {BROKY} --wheel {WHEEL}/*.whl --quick direct haproxy survivor",
           needs=("build-release", "build-wheel", "build-go"), tools=WAITS_TOOLS),
+    Stage("firewalls", GATE, WAITS, "a rule that drops some packets of the raft leader does not stop the other nodes",
+          f"scripts/check firewalls --binary {BROKY} in-leader-3 out-leader-3", needs=("build-release",),
+          tools=("linux", "root", "network-lab")),
+    Stage("firewalls-all", LONG, MEASURES, "each such rule, at the raft leader and at a follower, on three and five nodes",
+          f"scripts/check firewalls --binary {BROKY}", needs=("build-release",), tools=("linux", "root", "network-lab")),
     Stage("mistakes", GATE, WAITS, "broky chaos exposes wrong programs, and passes the correct one",
           f"scripts/check mistakes --binary {BROKY} --seeds 1 --seconds 30 no-retry-key no-token one-address no-deadline correct",
           needs=("build-release",), tools=("linux", "clients")),
@@ -270,7 +275,8 @@ TABLE = [
     Stage("control-sim", GATE, COMPUTES, "the simulation of the control plane finds each of its planted bugs, and five seeds pass", """
           for pair in trust-survivors:firewall same-numbers:two-founders name-proves-end:namesakes follow-unasked:stale-founder \
                   join-any-caller:staging keep-reverted-log:old-folder inherit-across-split:saved-side keep-low-numbers:false-word \
-                  follow-own-clock:wrong-clock discard-old-save:last-machine trust-any-peer:minority; do
+                  follow-own-clock:wrong-clock discard-old-save:last-machine trust-any-peer:minority \
+                  trust-any-byte:no-calls-in; do
               target/debug/control-sim --plant "${pair%:*}" --case "${pair#*:}" --seeds 10
           done
           target/debug/control-sim --seeds 5""", needs=("clippy",)),
@@ -380,7 +386,7 @@ TABLE = [
           digest() { scripts/control-sim --from "$SEED" --seeds 10 | sed 's/.*digest//'; }
           test "$(digest)" = "$(digest)"
           for bug in trust-survivors same-numbers name-proves-end follow-unasked join-any-caller keep-reverted-log \
-                  inherit-across-split keep-low-numbers follow-own-clock discard-old-save trust-any-peer; do
+                  inherit-across-split keep-low-numbers follow-own-clock discard-old-save trust-any-peer trust-any-byte; do
               scripts/control-sim --from "$SEED" --plant $bug --seeds 1000
           done
           scripts/control-sim --from "$SEED" --cpu-minutes ${MINUTES:-30}""", minutes_max=HOURS),

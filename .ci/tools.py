@@ -181,7 +181,7 @@ def kubernetes() -> list[Path]:
 
 def network_lab() -> None:
     require(Path("/dev/net/tun").exists(), "the network lab needs /dev/net/tun: load the module tun, or use another machine")
-    debian(ip="iproute2", cc="gcc")
+    debian(ip="iproute2", cc="gcc", nft="nftables")
 
 
 WHEEL_TOOLS = (ROOT / "python/requirements-build.txt").read_text().splitlines()

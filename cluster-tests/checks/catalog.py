@@ -43,6 +43,7 @@ CHECKS = {
     "readme": "manual/readme.py",
     "recipes": "manual/recipes.py",
     "mqtt": "mqtt/check.py",
+    "firewalls": "network/firewalls.py",
     "links": "network/links.py",
     "mistakes": "interop/mistakes.py",
     "stubs": "interop/stubs.py",

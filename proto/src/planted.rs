@@ -165,6 +165,8 @@ pub enum Bug {
     DiscardOldSave,
     /// A process keeps its clients while it reaches any other voter.
     TrustAnyPeer,
+    /// A process counts as healthy while any of its bytes arrive.
+    TrustAnyByte,
 }
 
 /// The bug was not planted, because only builds with debug assertions contain the deliberate bugs.
@@ -174,7 +176,7 @@ pub struct NotInThisBuild;
 
 impl Bug {
     /// The bugs that the simulation of the control plane can plant.
-    pub const OF_CONTROL: [Self; 11] = [
+    pub const OF_CONTROL: [Self; 12] = [
         Self::TrustSurvivors,
         Self::SameNumbers,
         Self::NameProvesEnd,
@@ -186,6 +188,7 @@ impl Bug {
         Self::FollowOwnClock,
         Self::DiscardOldSave,
         Self::TrustAnyPeer,
+        Self::TrustAnyByte,
     ];
 
     /// Every bug that the simulator of the data plane can plant.
@@ -331,6 +334,7 @@ impl Bug {
             Self::FollowOwnClock => "follow-own-clock",
             Self::DiscardOldSave => "discard-old-save",
             Self::TrustAnyPeer => "trust-any-peer",
+            Self::TrustAnyByte => "trust-any-byte",
         }
     }
 

@@ -124,8 +124,10 @@ class Watch(Periodic):
 class Probe(Periodic):
     """A light client: one small HTTP push at a time, to changing keys. It repeats a push until it is committed."""
 
-    def __init__(self, net: Lab, host: int, node: int) -> None:
+    def __init__(self, net: Lab, host: int, node: int, producer: int = 1, body: bytes = b"x") -> None:
         super().__init__(0.02)
+        self.producer = producer
+        self.body = body
         self.net = net
         self.host = host
         self.node = node
@@ -145,7 +147,7 @@ class Probe(Periodic):
         """Returns the cause of a failure."""
         try:
             self.connection = self.connection or self.net.connect(self.host, ip(self.node))
-            self.connection.request("POST", f"/v1/push/probe.{sequence}?producer=1&sequence={sequence}", b"x")
+            self.connection.request("POST", f"/v1/push/probe.{sequence}?producer={self.producer}&sequence={sequence}", self.body)
             answer = json.loads(self.connection.getresponse().read())
         except (OSError, HTTPException) as error:
             self.connection = None

@@ -205,6 +205,7 @@ def cut_link(args: Namespace) -> str:
                 time.sleep(3)
                 net.cut([0], [1])
                 time.sleep(15)
+                assert all(net.nodes[node].get("/readyz") for node in nodes), "a node serves, but is not ready"
             results = [flow.finish() for flow in flows]
             assert all(it.missing == 0 and it.longest_ms < 8000 for it in results), results
             outcomes.append(f"{count} nodes: the longest waits are {[it.longest_ms for it in results]} ms")

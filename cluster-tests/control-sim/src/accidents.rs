@@ -7,8 +7,9 @@ use broky_ring::level::Level;
 use rand::RngExt as _;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
+use crate::blocks::block_for_long;
 use crate::clients::cut_for_long;
-use crate::network::Cut;
+use crate::network::{Block, Cut};
 use crate::operator::{install_elsewhere, name_lost_machines, say_gone};
 use crate::rules::{Outcome, Violation};
 use crate::shape::Joins;
@@ -43,6 +44,8 @@ pub(crate) enum Accident {
     OneWayCut,
     /// A partition of a whole cluster outlasts the patience of its clients.
     LastingCut,
+    /// A rule drops some packets of one node in a whole cluster.
+    LastingBlock,
     /// A majority is lost, and another accident hits during the founding.
     DuringFounding,
     /// A node restarts with an earlier copy of its directory.
@@ -71,7 +74,7 @@ pub(crate) enum Accident {
 
 impl Accident {
     /// All but [`Self::LoseMajority`], which each run has. The one with the most variants counts twice.
-    pub(crate) const ALL: [Self; 25] = [
+    pub(crate) const ALL: [Self; 26] = [
         Self::Restart,
         Self::RestartAll,
         Self::PlannedStop,
@@ -85,6 +88,7 @@ impl Accident {
         Self::Firewall,
         Self::OneWayCut,
         Self::LastingCut,
+        Self::LastingBlock,
         Self::DuringFounding,
         Self::OldFolder,
         Self::Namesake,
@@ -161,6 +165,10 @@ fn strike(world: &mut World, accident: Accident) -> Outcome {
             let cut = if world.rng.random() { Cut::Drop } else { Cut::Reset };
             cut_for_long(world, few, most, cut)?;
         }
+        Accident::LastingBlock if recover(world)? => {
+            let block = *[Block::CallsIn, Block::CallsOut, Block::LargePackets].choose(&mut world.rng).unwrap();
+            block_for_long(world, victim, block)?;
+        }
         Accident::DuringFounding => {
             let lost = if world.rng.random_ratio(1, 4) { &seats } else { most };
             lose(world, lost)?;
@@ -201,6 +209,7 @@ fn strike(world: &mut World, accident: Accident) -> Outcome {
         }
         Accident::Replacement
         | Accident::LastingCut
+        | Accident::LastingBlock
         | Accident::Growth
         | Accident::UnseenGrowth
         | Accident::Staging

@@ -11,9 +11,10 @@ use crate::accidents::{
     change_sides, copy_folder, give_false_word, grow_unseen, install_staging, keep_stalling, lose, lose_machine,
     replace_behind_a_cut, restart, restore_old_folder, return_to_copy, stop_all_and_return,
 };
+use crate::blocks::block_for_long;
 use crate::clients::{cut_for_long, dismissing};
 use crate::clocks::WallClocks;
-use crate::network::Cut;
+use crate::network::{Block, Cut};
 use crate::operator::{install_elsewhere, restore, say_gone};
 use crate::rules::{Outcome, Rule, require};
 use crate::shape::Shape;
@@ -96,6 +97,9 @@ pub const ALL: &[Case] = &[
     },
     Case { name: "one-way", shape: three, script: node_only_receives_and_then_only_sends },
     Case { name: "leader-unheard", shape: three, script: node_loses_only_the_raft_leader },
+    Case { name: "no-calls-in", shape: three, script: |world| block_leader_and_follower(world, Block::CallsIn) },
+    Case { name: "no-calls-out", shape: three, script: |world| block_leader_and_follower(world, Block::CallsOut) },
+    Case { name: "small-packets", shape: three, script: |world| block_leader_and_follower(world, Block::LargePackets) },
     Case { name: "wrong-clock", shape: with_a_wrong_clock, script: all_restart_several_times },
     Case { name: "late-clock", shape: with_a_wrong_clock, script: third_node_starts_after_the_vote },
     Case { name: "last-machine", shape: with_folders, script: only_the_last_machine_returns },
@@ -178,6 +182,14 @@ fn node_loses_only_the_raft_leader(world: &mut World) -> Outcome {
     world.cut(&[follower(world)], &[leader], Cut::Drop);
     let has_dismissed = world.until(seconds(8), |world| !dismissing(world).is_empty())?;
     require(!has_dismissed, Rule::MovesClients, || format!("the seats {:?} send their clients away", dismissing(world)))
+}
+
+fn block_leader_and_follower(world: &mut World, block: Block) -> Outcome {
+    let name = world.process(0).unwrap().status().raft.leader;
+    let leader = world.seats.iter().position(|seat| Some(&seat.config.name) == name.as_ref()).unwrap();
+    block_for_long(world, leader, block)?;
+    restore(world)?;
+    block_for_long(world, follower(world), block)
 }
 
 fn raft_leader_keeps_stalling(world: &mut World) -> Outcome {
@@ -546,6 +558,9 @@ mod tests {
         minority_with_all_copies_keeps_its_clients: "minority-has-all",
         cut_in_one_direction_sends_clients_away: "one-way",
         loss_of_only_the_raft_leader_sends_no_client_away: "leader-unheard",
+        others_continue_without_a_node_that_cannot_be_called: "no-calls-in",
+        others_continue_without_a_node_that_cannot_call: "no-calls-out",
+        others_continue_without_a_node_that_loses_large_packets: "small-packets",
         one_wrong_clock_does_not_measure_a_stop: "wrong-clock",
         late_vote_ends_no_lease: "late-clock",
         last_machine_loads_its_file_after_hours: "last-machine",

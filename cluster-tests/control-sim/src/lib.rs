@@ -12,6 +12,7 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "for tests: a failure here fails the test")]
 
 mod accidents;
+mod blocks;
 pub mod cases;
 mod clients;
 mod clocks;

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use broky_control::DataLink;
 use broky_proto::id::{Epoch, IsrVersion, Lineage, Member, Offset, VBucketId};
 use broky_ring::command::{Command, IsrChange};
 use broky_ring::lineage::first_lineage;
@@ -24,6 +25,8 @@ const PROPOSE_TICKS: u32 = 10;
 pub(crate) struct Copies {
     pub(crate) logs: BTreeMap<VBucketId, Log>,
     proposals: BTreeMap<VBucketId, Proposal>,
+    /// The replication links that have last carried a frame under a rule.
+    pub(crate) links: Vec<Arc<DataLink>>,
     /// The map at the latest tick, once the process is registered.
     pub(crate) map: Option<Arc<ClusterMap>>,
     /// The [lead](crate::clocks) of the cluster clock when the process has first confirmed a write.
@@ -50,6 +53,7 @@ struct Proposal {
 
 impl World {
     pub(crate) fn run_load(&mut self) -> Outcome {
+        self.run_blocked_links();
         for at in 0..self.seats.len() {
             let Some((me, map)) = self.serving(at) else { continue };
             for (id, vbucket) in map.vbuckets().filter(|(_, vbucket)| vbucket.leader == Some(me)) {

@@ -1,7 +1,7 @@
 //! TCP between the machines: delays, cuts that drop or reset, machines without power, and DNS.
 //!
 //! A cut has a direction. Bytes wait behind a cut that drops, and arrive after a retransmission when it has healed. A
-//! connection needs both directions to open.
+//! connection needs both directions to open. A [`Block`] drops only some packets of one machine.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -33,6 +33,19 @@ pub(crate) enum Cut {
     Reset,
 }
 
+/// The packets of one machine that a rule drops.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Block {
+    /// Those of the connections that other machines dial.
+    CallsIn,
+    /// Those of the connections that the machine dials.
+    CallsOut,
+    /// Those above [`SMALL_BYTES_MAX`], as with a wrong MTU.
+    LargePackets,
+}
+
+const SMALL_BYTES_MAX: usize = 600;
+
 /// A handle to the network.
 #[derive(Clone)]
 pub(crate) struct Network(Arc<Mutex<State>>);
@@ -42,6 +55,7 @@ struct State {
     rng: SmallRng,
     delay_max: Duration,
     cuts: BTreeMap<(Machine, Machine), Cut>,
+    blocks: BTreeMap<Machine, Block>,
     /// The latest time at which a cut has reset connections.
     latest_firewall: Option<Duration>,
     without_power: BTreeSet<Machine>,
@@ -95,6 +109,7 @@ impl Network {
             rng: SmallRng::seed_from_u64(seed),
             delay_max,
             cuts: BTreeMap::new(),
+            blocks: BTreeMap::new(),
             latest_firewall: None,
             without_power: BTreeSet::new(),
             ports: BTreeMap::new(),
@@ -132,7 +147,16 @@ impl Network {
         self.state().cuts.insert((from, to), cut);
     }
 
+    pub(crate) fn block(&self, machine: Machine, block: Block) {
+        self.state().blocks.insert(machine, block);
+    }
+
+    pub(crate) fn has_blocks(&self) -> bool {
+        !self.state().blocks.is_empty()
+    }
+
     pub(crate) fn heal(&self) {
+        self.state().blocks.clear();
         self.state().cuts.clear();
     }
 
@@ -140,8 +164,11 @@ impl Network {
         self.state().latest_firewall
     }
 
+    /// Whether packets of any size pass on a connection that `one` dials.
     pub(crate) fn connects(&self, one: Machine, other: Machine) -> bool {
-        self.state().obstacle(one, other).is_none() && self.state().obstacle(other, one).is_none()
+        let state = self.state();
+        let is_cut = state.obstacle(one, other).is_some() || state.obstacle(other, one).is_some();
+        !is_cut && !state.is_blocked(one, other, usize::MAX)
     }
 
     pub(crate) fn set_name(&self, name: String, machine: Machine) {
@@ -195,7 +222,7 @@ impl Network {
     fn answer(&self, dial: Dial) {
         let mut state = self.state();
         let obstacle = state.obstacle(dial.from, dial.to).or(state.obstacle(dial.to, dial.from).map(|_| Cut::Drop));
-        if obstacle == Some(Cut::Drop) {
+        if obstacle == Some(Cut::Drop) || state.is_blocked(dial.from, dial.to, 0) {
             let due = state.now + RETRANSMISSION;
             return state.dials.push(Dial { due, ..dial });
         }
@@ -218,6 +245,15 @@ impl State {
         self.cuts.get(&(from, to)).copied().or(is_off.then_some(Cut::Drop))
     }
 
+    /// Whether a rule drops a packet of this size, in either direction of a connection.
+    fn is_blocked(&self, dialler: Machine, listener: Machine, bytes: usize) -> bool {
+        let has = |machine, block| self.blocks.get(&machine) == Some(&block);
+        let limits_size = has(dialler, Block::LargePackets) || has(listener, Block::LargePackets);
+        let is_dropped =
+            has(dialler, Block::CallsOut) || has(listener, Block::CallsIn) || limits_size && bytes > SMALL_BYTES_MAX;
+        is_dropped && dialler != listener
+    }
+
     fn arrival(&mut self) -> Duration {
         self.now + self.rng.random_range(Duration::ZERO..=self.delay_max)
     }
@@ -237,8 +273,10 @@ impl State {
         let now = self.now;
         let Some(machine) = self.ends.get(&from).map(|end| end.machine) else { return };
         let obstacle = self.obstacle(machine, self.ends[&to].machine);
+        let dialler = self.ends[&from.min(to)].machine;
+        let listener = self.ends[&from.max(to)].machine;
         while let Some((_, packet)) = self.end(from).sent.pop_front_if(|(due, _)| *due <= now) {
-            if obstacle == Some(Cut::Drop) {
+            if obstacle == Some(Cut::Drop) || self.is_blocked(dialler, listener, packet.len()) {
                 self.end(from).sent.push_front((now + RETRANSMISSION, packet));
                 break;
             }

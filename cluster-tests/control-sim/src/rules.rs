@@ -38,6 +38,8 @@ pub enum Rule {
     KeepsLevel,
     /// A node sends its clients away soon after a cut has left it unable to serve. No other node does.
     MovesClients,
+    /// While most nodes reach each other, each vbucket with enough copies among them commits again, and none of them is fenced.
+    CommitsAgain,
     /// The cluster comes back when the operator follows the status.
     Returns,
 }
@@ -297,7 +299,6 @@ impl World {
         let Some(map) = seats.iter().find_map(|at| self.process(*at)).map(crate::process::Process::map) else {
             return false;
         };
-        let is_written = |id| self.ledger.written.get(&(map.cluster().0, id)) == Some(&self.now());
         let is_ready = |at: &usize| {
             self.process(*at).is_some_and(|process| {
                 let theirs = process.map();
@@ -308,7 +309,14 @@ impl World {
                     && process.status().split.is_empty()
             })
         };
-        map.vbucket_count().is_some() && map.vbuckets().all(|(id, _)| is_written(id)) && seats.iter().all(is_ready)
+        map.vbucket_count().is_some()
+            && map.vbuckets().all(|(id, _)| self.is_written(&map, id))
+            && seats.iter().all(is_ready)
+    }
+
+    /// Whether the vbucket has confirmed a write in the latest tick.
+    pub(crate) fn is_written(&self, map: &ClusterMap, id: VBucketId) -> bool {
+        self.ledger.written.get(&(map.cluster().0, id)) == Some(&self.now())
     }
 }
 

@@ -53,6 +53,8 @@ pub(crate) struct World {
     pub(crate) network: Network,
     pub(crate) seats: Vec<Seat>,
     pub(crate) ledger: Ledger,
+    /// Whether the replication links carry small frames under a rule.
+    pub(crate) has_busy_links: bool,
     /// The log lines of the latest step.
     pub(crate) lines: Vec<Line>,
     machines: u16,
@@ -86,6 +88,7 @@ impl World {
             shape,
             seats: Vec::new(),
             ledger: Ledger::default(),
+            has_busy_links: false,
             lines: Vec::new(),
             machines: 0,
             names: Vec::new(),
@@ -295,7 +298,11 @@ impl World {
     }
 
     /// Lets time pass until `condition` holds after a tick. Returns false after `limit`.
-    pub(crate) fn until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) -> Result<bool, Violation> {
+    pub(crate) fn until(
+        &mut self,
+        limit: Duration,
+        mut condition: impl FnMut(&Self) -> bool,
+    ) -> Result<bool, Violation> {
         let end = self.now() + limit;
         while self.now() < end {
             if self.step()? && condition(self) {

@@ -179,6 +179,11 @@ impl Control {
         self.0.peers.dialler().clone()
     }
 
+    /// Ends quiet mode for some seconds, so that the raft leader tests the calls of each process.
+    pub fn note_failed_call(&self) {
+        self.0.groups.quiet.note_failed_call();
+    }
+
     /// Reports to the raft leader that a link to `member` broke, or that `member` does not answer.
     ///
     /// # Panics

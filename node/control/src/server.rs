@@ -129,6 +129,10 @@ impl Control for Server {
         Ok(Response::new(self.parts.monitor.stalls().answer()))
     }
 
+    async fn echo(&self, request: Request<pb::Padding>) -> Answered<pb::Padding> {
+        Ok(Response::new(request.into_inner()))
+    }
+
     async fn keep(&self, request: Request<pb::KeepRequest>) -> Answered<pb::KeepResponse> {
         Ok(Response::new(self.parts.forming.handle_keep(&request.into_inner())))
     }
@@ -166,12 +170,10 @@ impl Control for Server {
         if standing == pb::Standing::Ok {
             self.parts.monitor.evidence().note_heard(from);
             self.parts.monitor.evidence().heard().note_level(from, Level(request.level));
+            let now = tokio::time::Instant::now();
+            self.parts.monitor.evidence().heard().note_promptness(from, request.was_prompt, now);
             for heard in &request.heard {
-                self.parts
-                    .monitor
-                    .evidence()
-                    .heard()
-                    .note_data(member(heard), tokio::time::Instant::now() - crate::timing::HEARTBEAT);
+                self.parts.monitor.evidence().heard().note_data(member(heard), now - crate::timing::HEARTBEAT);
             }
             let reports = [(request.refused, NoAnswer::Refused), (request.silent, NoAnswer::Silent)];
             for (members, how) in reports {

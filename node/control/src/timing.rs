@@ -61,6 +61,12 @@ pub(crate) const QUIET_CHECK: Duration = Duration::from_secs(60);
 pub(crate) const SILENCE: Duration = broky_ring::majority::SILENCE;
 /// A node whose data keeps arriving counts as dead only after this time without a heartbeat.
 pub(crate) const SILENCE_WITH_DATA: Duration = Duration::from_secs(20);
+/// A node that answers promptly counts as dead after this time without a heartbeat.
+pub(crate) const ONE_WAY: Duration = Duration::from_millis(1_500);
+/// A slower call shows that the link may be saturated, or that a process stalls.
+pub(crate) const PROMPT: Duration = PULSE_LATE;
+/// After a failed call, a process stays out of quiet mode for this long. The raft leader then tests all calls.
+pub(crate) const DISTURBED: Duration = Duration::from_secs(4);
 /// The raft leader checks for silent members at most once in this interval.
 pub(crate) const WATCH: Duration = Duration::from_millis(50);
 /// When a periodic task runs this late, it assumes that its own process was paused. The pause is then not treated as

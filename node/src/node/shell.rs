@@ -239,6 +239,7 @@ impl Shell {
                 admin.announce_follower_left(follower, reason.name(), vbuckets)
             }
             FromWorker::Unreachable { member, how } => self.control.report_unreachable(member, how),
+            FromWorker::ForwardEnded => self.control.note_failed_call(),
             FromWorker::Propose { command } => {
                 let control = self.control.clone();
                 spawn(async move {

@@ -142,6 +142,7 @@ pub(crate) struct Counts {
     pub delivery: DeliveryStats,
     pub mqtt: broky_mqtt::Stats,
     pub saved_size: broky_ring::disk::Size,
+    pub stuck_vbuckets: Vec<broky_proto::id::VBucketId>,
 }
 
 /// The counters of a worker.
@@ -234,6 +235,7 @@ impl Worker {
                         delivery: shard.delivery_stats(),
                         mqtt,
                         saved_size,
+                        stuck_vbuckets: shard.stuck_vbuckets(),
                     });
                 }
                 ToWorker::Recovery(answer) => {

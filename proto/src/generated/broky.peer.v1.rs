@@ -325,6 +325,9 @@ pub struct HeartbeatRequest {
     pub heard: ::prost::alloc::vec::Vec<Member>,
     #[prost(bytes = "bytes", tag = "7")]
     pub generation: ::prost::bytes::Bytes,
+    /// Whether the raft leader has answered the previous heartbeat within 192 ms.
+    #[prost(bool, tag = "8")]
+    pub was_prompt: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatResponse {
@@ -391,6 +394,11 @@ pub struct ProbeRequest {
 pub struct ProbeResponse {
     #[prost(enumeration = "Reach", tag = "1")]
     pub reach: i32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Padding {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub bytes: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StallsRequest {}
@@ -1068,6 +1076,28 @@ pub mod control_client {
                 .insert(GrpcMethod::new("broky.peer.v1.Control", "Stalls"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns its request. The raft leader tests whether its calls and their large packets reach a node.
+        pub async fn echo(
+            &mut self,
+            request: impl tonic::IntoRequest<super::Padding>,
+        ) -> std::result::Result<tonic::Response<super::Padding>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/broky.peer.v1.Control/Echo",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("broky.peer.v1.Control", "Echo"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1157,6 +1187,11 @@ pub mod control_server {
             &self,
             request: tonic::Request<super::StallsRequest>,
         ) -> std::result::Result<tonic::Response<super::StallsResponse>, tonic::Status>;
+        /// Returns its request. The raft leader tests whether its calls and their large packets reach a node.
+        async fn echo(
+            &self,
+            request: tonic::Request<super::Padding>,
+        ) -> std::result::Result<tonic::Response<super::Padding>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct ControlServer<T> {
@@ -1821,6 +1856,49 @@ pub mod control_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = StallsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/broky.peer.v1.Control/Echo" => {
+                    #[allow(non_camel_case_types)]
+                    struct EchoSvc<T: Control>(pub Arc<T>);
+                    impl<T: Control> tonic::server::UnaryService<super::Padding>
+                    for EchoSvc<T> {
+                        type Response = super::Padding;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::Padding>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::echo(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = EchoSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -7,6 +7,8 @@
 //! - The process has sent no heartbeat for a second, and no data to any node. It may only be paused, and can become
 //!   alive again without a restart.
 //!
+//! [`super::one_way`] has two further cases.
+//!
 //! The leader then *fences* the process: one raft entry marks it as dead for all its vbuckets.
 //!
 //! The hard case is a leader that is itself paused, starved of CPU or cut off. Then healthy members seem silent. So
@@ -62,7 +64,10 @@ pub(crate) async fn keep_watch(monitor: Arc<Monitor>, group: Arc<RaftGroup>) {
             heard.follow(&map, now);
             // Record a heartbeat for the raft leader itself, which sends none. The map may list the leader as dead, by
             // mistake or from before its election. Without heartbeats, it would never be declared alive again.
-            heard.note(me, now);
+            if !monitor.is_blocked() {
+                heard.note(me, now);
+                heard.note_answer(me);
+            }
             if was_paused || !was_leader {
                 heard.restart_all(now);
             }
@@ -123,7 +128,7 @@ async fn still_leads(group: &RaftGroup) -> bool {
     matches!(tokio::time::timeout(limit, group.raft.ensure_linearizable()).await, Ok(Ok(_)))
 }
 
-async fn decide(group: &RaftGroup, command: Command) {
+pub(super) async fn decide(group: &RaftGroup, command: Command) {
     if let Err(error) = group.write(Request::Command(command)).await {
         tracing::debug!(%error, "a decision about a member could not be recorded; it will be looked at again");
     }

@@ -22,14 +22,33 @@ struct Life {
     heard: Instant,
     /// The time of the member's last heartbeat to this process.
     beat: Option<Instant>,
+    /// Since when the member has got a prompt answer to each of its heartbeats.
+    prompt_since: Option<Instant>,
     /// When any node last received replicated data or acknowledgements from the member.
     data: Option<Instant>,
     /// How many heartbeats the member has sent since it was fenced, that is, declared dead.
     beats: u32,
+    /// Whether the member has answered an echo since then.
+    has_answered: bool,
     /// When this process saw that the member was fenced. `None` while the member counts as alive.
     fenced: Option<Instant>,
     /// The feature level of the member. `None` until a heartbeat reports it.
     level: Option<Level>,
+}
+
+/// The latest heartbeats of one member.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Beats {
+    /// The time from which the member's heartbeat timeout runs.
+    pub(super) latest: Instant,
+    /// Since when the member has got a prompt answer to each of its heartbeats.
+    pub(super) prompt_since: Option<Instant>,
+}
+
+impl Beats {
+    pub(super) fn were_prompt_throughout(self, from: Instant, until: Instant) -> bool {
+        self.prompt_since.is_some_and(|since| since <= from) && self.latest > until
+    }
 }
 
 /// How many heartbeats a fenced member must send before the leader declares it alive again.
@@ -37,7 +56,16 @@ const BEATS_TO_RETURN: u32 = 2;
 
 impl Life {
     fn new(heard: Instant) -> Self {
-        Self { heard, beat: None, data: None, beats: 0, fenced: None, level: None }
+        Self {
+            heard,
+            beat: None,
+            prompt_since: None,
+            data: None,
+            beats: 0,
+            has_answered: false,
+            fenced: None,
+            level: None,
+        }
     }
 }
 
@@ -47,6 +75,22 @@ impl Heard {
         life.heard = now;
         life.beat = Some(now);
         life.beats = life.beats.saturating_add(1);
+    }
+
+    /// Records whether the member has got a prompt answer to its previous heartbeat.
+    pub(crate) fn note_promptness(&mut self, member: Member, was_prompt: bool, now: Instant) {
+        if let Some(life) = self.0.get_mut(&member) {
+            life.prompt_since = was_prompt.then(|| life.prompt_since.unwrap_or(now));
+        }
+    }
+
+    /// Records that a call of this process has reached the member.
+    pub(crate) fn note_answer(&mut self, member: Member) {
+        self.0.entry(member).and_modify(|life| life.has_answered = true);
+    }
+
+    pub(crate) fn beats(&self, member: Member) -> Option<Beats> {
+        self.0.get(&member).map(|life| Beats { latest: life.heard, prompt_since: life.prompt_since })
     }
 
     /// Records that bytes of a member have arrived at some node.
@@ -80,6 +124,7 @@ impl Heard {
     pub(crate) fn restart_all(&mut self, now: Instant) {
         for life in self.0.values_mut() {
             life.heard = now;
+            life.prompt_since = None;
         }
     }
 
@@ -95,6 +140,7 @@ impl Heard {
                 Liveness::Fenced | Liveness::Evicted if life.fenced.is_none() => {
                     life.fenced = Some(now);
                     life.beats = 0;
+                    life.has_answered = false;
                 }
                 Liveness::Fenced | Liveness::Evicted | Liveness::Left => {}
             }
@@ -111,10 +157,18 @@ impl Heard {
         silent.map(|(member, _)| *member).collect()
     }
 
-    /// Members that were fenced (declared dead), but send heartbeats again.
+    /// Fenced members that have just sent a heartbeat.
+    pub(crate) fn returning(&self, now: Instant) -> Vec<Member> {
+        let is_recent = |beat| now.duration_since(beat) < timing::SILENCE;
+        let returning = self.0.iter().filter(|(_, life)| life.fenced.is_some() && life.beat.is_some_and(is_recent));
+        returning.map(|(member, _)| *member).collect()
+    }
+
+    /// Members that were fenced (declared dead), but answer and send heartbeats again.
     pub(crate) fn returned(&self, now: Instant) -> Vec<Member> {
         let is_back = |life: &Life| {
             life.fenced.is_some()
+                && life.has_answered
                 && life.beats >= BEATS_TO_RETURN
                 && now.duration_since(life.heard) < timing::HEARTBEAT * 2
         };
@@ -156,15 +210,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn fenced_member_returns_after_two_heartbeats_and_not_on_an_old_one() {
+    async fn fenced_member_returns_after_an_answer_and_two_recent_heartbeats() {
         let (mut heard, start) = (Heard::default(), Instant::now());
         heard.note(member(1), start);
         heard.0.get_mut(&member(1)).unwrap().fenced = Some(start);
         heard.0.get_mut(&member(1)).unwrap().beats = 0;
+        heard.note_answer(member(1));
         assert!(heard.returned(start).is_empty());
         heard.note(member(1), start + timing::HEARTBEAT);
         assert!(heard.returned(start + timing::HEARTBEAT).is_empty());
         heard.note(member(1), start + timing::HEARTBEAT * 2);
+        heard.0.get_mut(&member(1)).unwrap().has_answered = false;
+        assert!(heard.returned(start + timing::HEARTBEAT * 2).is_empty());
+        heard.note_answer(member(1));
         assert_eq!(heard.returned(start + timing::HEARTBEAT * 2), [member(1)]);
         assert!(heard.returned(start + timing::HEARTBEAT * 5).is_empty());
     }

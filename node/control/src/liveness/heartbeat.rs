@@ -13,6 +13,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use broky_proto::id::{MapVersion, Member};
 use broky_proto::peer_v1 as pb;
@@ -22,6 +23,7 @@ use super::detector::second_opinions;
 use super::evidence::NoAnswer;
 use crate::ids::pb_member;
 use crate::liveness::Monitor;
+use crate::liveness::one_way::Fastest;
 use crate::peer::links::CallError;
 use crate::raft::group::RaftGroup;
 use crate::raft::types::{Peer, RaftId};
@@ -39,6 +41,7 @@ struct Seen {
     answered: Instant,
     /// Whether this process has already logged that the leader refuses connections.
     is_known_gone: bool,
+    fastest: Fastest,
 }
 
 /// Sends heartbeats to the raft leader until this process has to end.
@@ -67,13 +70,14 @@ pub(crate) async fn keep_beating(monitor: Arc<Monitor>) {
         };
         let leader = match &mut seen {
             Some(leader) if leader.raft == raft => leader,
-            _ => seen.insert(Seen { raft, answered: last, is_known_gone: false }),
+            _ => seen.insert(Seen { raft, answered: last, is_known_gone: false, fastest: Fastest::UNKNOWN }),
         };
         if was_paused {
             leader.answered = last;
         }
         match beat(&monitor, &group, me, &peer).await {
             Ok(()) => {
+                monitor.was_prompt.store(leader.fastest.note(last.elapsed()), Ordering::Relaxed);
                 (leader.answered, leader.is_known_gone) = (Instant::now(), false);
                 monitor.evidence.forget_lost_leader();
             }
@@ -116,10 +120,12 @@ pub(crate) async fn beat(
         level: monitor.config.level.0,
         generation: group.id.0.to_vec().into(),
         heard: monitor.peers.dialler().data_links.heard_within(timing::HEARTBEAT).map(pb_member).collect(),
+        was_prompt: monitor.was_prompt.swap(false, Ordering::Relaxed),
     };
     let call = |mut client: crate::peer::Client| async move { client.heartbeat(request).await };
     lock(&monitor.unanswered).get_or_insert_with(Instant::now);
-    let response = monitor.peers.ask(&leader.address, timing::HEARTBEAT, call).await?;
+    let answer = monitor.peers.ask(&leader.address, timing::HEARTBEAT, call).await;
+    let response = answer.inspect_err(|_| monitor.groups.quiet.note_failed_call())?;
     *lock(&monitor.unanswered) = None;
     if response.standing() == pb::Standing::NotLeader
         && let Some((member, address)) = monitor.node.node_called(&leader.name)

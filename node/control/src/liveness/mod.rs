@@ -5,10 +5,12 @@ pub(crate) mod elections;
 pub(crate) mod evidence;
 pub(crate) mod heard;
 pub(crate) mod heartbeat;
+pub(crate) mod one_way;
 pub(crate) mod pulse;
 pub(crate) mod reach;
 pub(crate) mod stalls;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use broky_proto::id::Member;
@@ -38,6 +40,12 @@ pub(crate) struct Monitor {
     cut_off: watch::Sender<Option<Arc<Reach>>>,
     /// Since when the heartbeats of this process have had no answer.
     unanswered: Mutex<Option<Instant>>,
+    /// Whether the latest heartbeat of this process had a [prompt](one_way::Fastest) answer.
+    was_prompt: AtomicBool,
+    /// Whether an echo of this raft leader is under way or has failed. Quiet mode would end the test.
+    is_testing: AtomicBool,
+    /// See [`Self::is_blocked`].
+    is_blocked: AtomicBool,
 }
 
 impl Monitor {
@@ -59,7 +67,15 @@ impl Monitor {
             stalls: Arc::new(Stalls::new()),
             cut_off: watch::Sender::default(),
             unanswered: Mutex::default(),
+            was_prompt: AtomicBool::new(false),
+            is_testing: AtomicBool::new(false),
+            is_blocked: AtomicBool::new(false),
         }
+    }
+
+    /// Whether this process is a raft leader at which the calls of most voters fail.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.is_blocked.load(Ordering::Relaxed)
     }
 
     pub(crate) fn watch_cut_off(&self) -> watch::Receiver<Option<Arc<Reach>>> {

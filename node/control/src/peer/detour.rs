@@ -132,7 +132,7 @@ impl Path {
 
     /// Whether requests use a detour (a connection through a third node) that works: it is open, and its latest request
     /// did not time out.
-    fn has_detour(&self) -> bool {
+    pub(super) fn has_detour(&self) -> bool {
         let is_good = |found: &Found| found.is_detour && !found.is_doubted && !found.link.is_closed();
         self.found.borrow().as_ref().is_some_and(is_good)
     }

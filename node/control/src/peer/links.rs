@@ -28,6 +28,8 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 pub(crate) enum Use {
     /// Raft's requests. No other request delays them.
     Raft,
+    /// The raft leader's echoes. One that is too large for the link blocks its connection.
+    Echo,
     /// All other requests of the control plane.
     Other,
 }

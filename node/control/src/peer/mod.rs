@@ -90,6 +90,11 @@ impl Peers {
         self.links.path(address, Use::Other).link().map(|link| link.ending())
     }
 
+    /// Whether this process reaches `address` through a third node.
+    pub(crate) fn has_detour(&self, address: &str) -> bool {
+        self.links.path(address, Use::Other).has_detour()
+    }
+
     /// Waits until a silent peer was reached through a third node.
     pub(crate) async fn detour_found(&self) {
         self.detour_found.notified().await;

@@ -48,7 +48,8 @@ impl Groups {
         let request = postcard::to_vec(&request).map_err(|_| ProposeError::NoLeader)?;
         let request = pb::ProposeRequest { group: group.id.0.to_vec().into(), request: request.into() };
         let call = |mut client: crate::peer::Client| async move { client.propose(request).await };
-        match self.peers.ask(&leader.address, timing::COMMIT + timing::CALL, call).await {
+        let answer = self.peers.ask(&leader.address, timing::COMMIT + timing::CALL, call).await;
+        match answer.inspect_err(|_| self.quiet.note_failed_call()) {
             Ok(response) => match response.proposal() {
                 pb::Proposal::Applied => postcard::from_bytes(&response.answer).map_err(|_| ProposeError::Unknown),
                 pb::Proposal::NotLeader => Err(ProposeError::NoLeader),

@@ -20,6 +20,8 @@ pub(crate) struct Quiet {
     /// When the next pulse is due. `None` before the first pulse. The end of quiet mode does not reset this time,
     /// because `elapsed` still needs it.
     pulse_due: Mutex<Option<Instant>>,
+    /// When a call of this process to another one has last failed.
+    failed_at: Mutex<Option<Instant>>,
 }
 
 /// The process stays in quiet mode until this guard is dropped.
@@ -36,6 +38,16 @@ impl Quiet {
         }
         raft.runtime_config().tick(false);
         Some(QuietGuard { quiet: self, raft })
+    }
+
+    /// Records that a call has failed. Pulses may not show that, because they are small, and the raft leader dials them.
+    pub(crate) fn note_failed_call(&self) {
+        *lock(&self.failed_at) = Some(Instant::now());
+    }
+
+    /// Whether a call has failed so recently that this process must not be quiet.
+    pub(crate) fn is_disturbed(&self) -> bool {
+        lock(&self.failed_at).is_some_and(|at| at.elapsed() < timing::DISTURBED)
     }
 
     pub(crate) fn is_on(&self) -> bool {

@@ -240,11 +240,18 @@ impl Control {
         if map.node(me.node).is_some_and(|node| node.is_draining) {
             return None;
         }
-        if !map.is_caught_up(me) {
+        let lacks = |vb: &VBucket| vb.replicas.contains(&me.node) && !vb.isr.contains(&me);
+        let is_behind_cut = |vb: &VBucket| {
+            let leader = vb.leader.and_then(|leader| map.node(leader.node));
+            leader.is_some_and(|leader| self.0.peers.has_detour(&leader.addresses.peer))
+        };
+        // A process that has had all its copies still serves beside a cut link. A new one must halt a rolling restart.
+        let serves_beside_cut =
+            || self.0.node.has_settled() && map.vbuckets().all(|(_, vb)| !lacks(vb) || is_behind_cut(vb));
+        if !map.is_caught_up(me) && !serves_beside_cut() {
             if map.aside() == Some(me) {
                 return Some("this node is set aside, because it keeps stalling".to_owned());
             }
-            let lacks = |vb: &VBucket| vb.replicas.contains(&me.node) && !vb.isr.contains(&me);
             let behind = map.vbuckets().filter(|(_, vb)| lacks(vb)).count();
             return Some(format!("{behind} vbuckets are under-replicated because of this node"));
         }

@@ -1,4 +1,4 @@
-//! Transfers the leadership of the raft group to another voter, when the leader is being drained or is set aside.
+//! Transfers the leadership of the raft group to another voter, when the leader is being drained, set aside or blocked.
 //!
 //! openraft 0.9 has no operation for this, so the leader asks all other voters at once to begin an election. Asking
 //! only one is not enough: a voter that has recently heard a leader rejects every candidate, until it has been a
@@ -34,7 +34,7 @@ impl Duties {
         let Some(successor) = with_whole_log(&metrics).find(|id| candidates(id)) else {
             return tokio::time::sleep(timing::RETRY).await;
         };
-        tracing::info!("this node is being drained or is set aside: another one is to lead the raft group");
+        tracing::info!("this node is being drained, set aside or blocked: another one is to lead the raft group");
         let membership = metrics.membership_config.membership();
         let mut asking = JoinSet::new();
         for peer in membership.voter_ids().filter(|id| *id != group.raft_id).filter_map(|id| membership.get_node(&id)) {

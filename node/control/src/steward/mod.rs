@@ -99,7 +99,7 @@ struct Situation {
 
 /// The raft leader's next step to bring the cluster into its desired state.
 enum Next {
-    /// Hand over the lead of the raft group to one of these voters, because this node is being drained or is set aside.
+    /// Hand over the lead of the raft group to one of these voters, because this node is being drained, set aside or blocked.
     Resign(BTreeSet<RaftId>),
     /// Change the members or the voters of the raft group.
     Change(Change),
@@ -178,6 +178,7 @@ impl Steward {
         let caught_up = caught_up(&metrics);
         let view = View {
             me: self.group.raft_id,
+            is_blocked: self.duties.monitor.is_blocked(),
             map: &map,
             wanted: &wanted,
             membership,

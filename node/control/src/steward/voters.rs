@@ -44,6 +44,8 @@ pub(crate) enum Change {
 /// The state from which the raft leader computes the next change of members or voters.
 pub(crate) struct View<'a> {
     pub(crate) me: RaftId,
+    /// Whether most voters cannot call this node.
+    pub(crate) is_blocked: bool,
     pub(crate) map: &'a ClusterMap,
     /// The registered processes. All of them should be members of the group.
     pub(crate) wanted: &'a BTreeMap<RaftId, (NodeId, Peer)>,
@@ -112,11 +114,14 @@ impl View<'_> {
         (!gone.is_empty()).then_some(Change::Remove(gone))
     }
 
-    /// The voters that can replace this node as the raft leader. Empty unless this node is being drained, or is set aside.
+    /// The voters that can replace this node as the raft leader. Empty unless this node is being drained, is set aside, or is blocked.
     pub(crate) fn successors(&self) -> BTreeSet<RaftId> {
         let is_successor = |id: &RaftId| *id != self.me && self.fitness(*id) == Fitness::Fit;
         let is_aside = self.map.aside().is_some_and(|aside| aside.node == self.node(self.me));
-        self.membership.voter_ids().filter(|id| (self.is_leaving() || is_aside) && is_successor(id)).collect()
+        // A successor could not tell a blocked node from one on a saturated link. So that node first fences itself.
+        let has_fenced_itself = self.is_blocked && self.fitness(self.me) == Fitness::Dead;
+        let must_resign = self.is_leaving() || is_aside || has_fenced_itself;
+        self.membership.voter_ids().filter(|id| must_resign && is_successor(id)).collect()
     }
 
     /// Whether this node, which leads the raft group, is being drained.

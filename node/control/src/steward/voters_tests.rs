@@ -64,6 +64,7 @@ impl World {
     fn view<T>(&self, caught_up: &[u64], overdue: &[u64], look: impl FnOnce(View<'_>) -> T) -> T {
         look(View {
             me: RaftId(1),
+            is_blocked: false,
             map: self.machine.state().map(),
             wanted: &self.machine.peers(),
             membership: &self.membership,

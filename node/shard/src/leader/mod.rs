@@ -170,6 +170,10 @@ impl Leading {
         self.full_of_retries.iter().filter_map(|id| self.sessions.get(id)).any(|it| it.stage(vbucket).is_live())
     }
 
+    pub(crate) fn is_out_of_sync(&self, member: Member) -> bool {
+        self.followers.is_leaving(member)
+    }
+
     pub(crate) fn has_full_follower(&self) -> bool {
         self.lacks_retry_room()
             || !self.full_shares.is_empty() && self.full_shares.keys().any(|id| self.is_open(*id))

@@ -79,6 +79,22 @@ pub(super) fn add_silent_holders(outlook: &mut Outlook, map: &ClusterMap, answer
     }
 }
 
+/// Names the vbuckets whose commits wait, with their leaders. The map shows that only when raft has removed the failed follower.
+pub(super) fn add_stuck_commits(outlook: &mut Outlook, stuck: &[(&str, &[u16])]) {
+    let Some(first) = stuck.iter().flat_map(|(_, vbuckets)| *vbuckets).min() else { return };
+    let count: usize = stuck.iter().map(|(_, vbuckets)| vbuckets.len()).sum();
+    let leaders: Names = stuck.iter().map(|(node, _)| (*node).to_owned()).collect();
+    let leaders = list(&leaders, "and");
+    if matches!(outlook.state.as_str(), "well" | "recovered") {
+        "degraded".clone_into(&mut outlook.state);
+        outlook.summary.clear();
+    }
+    let fault = format!("at {leaders}, commits wait for a failed follower in {count} vbuckets, such as {first}");
+    add_sentence(&mut outlook.summary, "", &fault);
+    let cure = "if commits wait for more than a few seconds, check the firewalls and the MTU between the nodes";
+    add_sentence(&mut outlook.action, NOTHING_TO_DO, cure);
+}
+
 /// Names a mismatch of TLS, because the usual advice does not help while it lasts.
 pub(super) fn add_tls_faults(outlook: &mut Outlook, cluster: &ClusterStatus) {
     if cluster.tls_faults.is_empty() || outlook.state == "well" {
@@ -279,6 +295,18 @@ mod tests {
     use broky_proto::id::Incarnation;
 
     use super::*;
+
+    #[test]
+    fn cluster_with_stuck_commits_is_not_well() {
+        let judged = |stuck: &[(&str, &[u16])]| {
+            let mut outlook = outlook("well", "all copies are in sync", NOTHING_LOST, NOTHING_TO_DO);
+            add_stuck_commits(&mut outlook, stuck);
+            format!("{}: {}", outlook.state, outlook.summary)
+        };
+        assert_eq!(judged(&[]), "well: all copies are in sync");
+        let expected = "degraded: at a and b, commits wait for a failed follower in 3 vbuckets, such as 4";
+        assert_eq!(judged(&[("b", &[9, 4]), ("a", &[7])]), expected);
+    }
 
     #[test]
     fn incomplete_copy_is_the_last_one_when_no_holder_lives() {

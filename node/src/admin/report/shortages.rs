@@ -36,6 +36,14 @@ pub(super) struct NodeShortages {
     evicted_after_seconds: Option<f64>,
     /// The process that answers.
     process: Option<Member>,
+    /// The vbuckets that it leads, and whose commits wait for a failed follower.
+    stuck_vbuckets: Vec<u16>,
+}
+
+/// The name of each node that cannot commit, with those vbuckets.
+pub(super) fn stuck_commits(answers: &Answers) -> Vec<(&str, &[u16])> {
+    let all = answers.iter().filter_map(|(node, answer)| Some((node.as_str(), &answer.as_ref()?.stuck_vbuckets[..])));
+    all.filter(|(_, vbuckets)| !vbuckets.is_empty()).collect()
 }
 
 pub(super) fn answering_processes(answers: &Answers) -> BTreeSet<Member> {
@@ -137,7 +145,9 @@ impl Admin {
         for quota in self.config.access.quotas().iter().filter(|quota| quota.take_rejection()) {
             self.facts.shortages.note_for(Cause::UserValues, &quota.name, None);
         }
-        NodeShortages { signs: self.facts.shortages.recent(Instant::now()), evicted_after_seconds, process: None }
+        let signs = self.facts.shortages.recent(Instant::now());
+        let stuck_vbuckets = workers.iter().flat_map(|it| &it.stuck_vbuckets).map(|vbucket| vbucket.0).collect();
+        NodeShortages { signs, evicted_after_seconds, process: None, stuck_vbuckets }
     }
 
     /// Names a follower for whose room this node rejects writes.

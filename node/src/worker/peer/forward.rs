@@ -80,6 +80,7 @@ impl Worker {
             Some(Err(error)) => self.peers.report_unreachable(member, error.is_gone()),
             None => {}
         }
+        self.peers.report_forward_end();
         self.forwards.links.borrow_mut().remove(&member);
         queue.abandon();
         self.pass_on(|core, node, out| core.handle_forward_end(node, member, queue.has_given(), out));

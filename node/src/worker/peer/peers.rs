@@ -30,6 +30,8 @@ pub(crate) enum FromWorker {
     Propose { command: Command },
     /// The worker cannot reach the process `member`. Check whether that process is gone.
     Unreachable { member: Member, how: NoAnswer },
+    /// A link that forwards pushes has ended.
+    ForwardEnded,
     /// Publish that the shard removes the node with this name from ISRs.
     FollowerLeft { follower: String, reason: DepartureReason, vbuckets: usize },
 }
@@ -179,6 +181,12 @@ impl Peers {
         let how = if is_refused { NoAnswer::Refused } else { NoAnswer::Silent };
         // The control thread outlives the workers, so this send succeeds.
         let _ = self.to_control.send(FromWorker::Unreachable { member, how });
+    }
+
+    /// Makes the raft leader test all links. Its pulses are small and dialled by itself, so they pass many faults.
+    pub(crate) fn report_forward_end(&self) {
+        // The control thread outlives the workers, so this send succeeds.
+        let _ = self.to_control.send(FromWorker::ForwardEnded);
     }
 
     pub(crate) fn set_map(&self, map: Arc<ClusterMap>) {

@@ -47,7 +47,9 @@ pub(super) struct Metered<S> {
 }
 
 impl Traffic {
-    pub(crate) fn new(window_bytes: u32) -> Self {
+    /// The traffic of a connection that opens now.
+    #[must_use]
+    pub fn new(window_bytes: u32) -> Self {
         Self(Arc::new(Counters {
             opened_at: Instant::now(),
             heard_ns: AtomicU64::new(0),

@@ -63,6 +63,9 @@ async fn exchange(
     if monitor.node.has_ended() || group.is_stalled() || !offer.matches(&group.raft.metrics().borrow()) {
         return Err(io::Error::other("this process does not have the leader's state"));
     }
+    if monitor.groups.quiet.is_disturbed() {
+        return Err(io::Error::other("a call has failed"));
+    }
     let answered = Instant::now();
     send(stream, &[0]).await?;
     let Ok(pulse) = timeout_at(answered + timing::PULSE + timing::PULSE_LATE, receive(stream)).await else {

@@ -4,6 +4,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use broky_proto::id::Member;
@@ -40,6 +41,13 @@ pub(crate) async fn keep_pulsing(monitor: Arc<Monitor>, group: Arc<RaftGroup>) {
             pause = STABLE;
             continue;
         };
+        // The echoes also begin at a beat. A prompt one has ended after this time.
+        if monitor.is_testing.load(Ordering::Relaxed) {
+            tokio::time::sleep(timing::PROMPT).await;
+        }
+        if monitor.is_testing.load(Ordering::Relaxed) {
+            continue;
+        }
         let (begun, mut metrics) = (Instant::now(), group.raft.metrics());
         pause = tokio::select! {
             // `biased` checks for a change of the raft state before the next pulse can be sent. A pulse after a change
@@ -109,6 +117,9 @@ async fn connect(monitor: &Monitor) -> io::Result<Vec<Follower>> {
 
 /// Sends `bytes` to all followers, and waits for all answers. Each answer counts as a heartbeat.
 async fn exchange(monitor: &Arc<Monitor>, followers: &mut [Follower], bytes: &[u8], now: Instant) -> io::Result<()> {
+    if monitor.groups.quiet.is_disturbed() {
+        return Err(io::Error::other("a call has failed"));
+    }
     // These writes need no timeout. Each follower has answered the previous message, so the socket's buffer is empty
     // and the write does not block.
     for follower in followers.iter_mut() {
