@@ -209,7 +209,9 @@ TABLE = [
           f"scripts/check memory --binary {BROKY}; scripts/check shortages --binary {BROKY}",
           needs=("build-release",), tools=("linux",)),
     Stage("cgroups", GATE, STRAINS, "nodes with default settings survive bursts and a save in cgroups of 256 MiB",
-          f"scripts/check cgroups --binary {BROKY} --workers 4 --loads uploads rooms full-burst restart", needs=("build-release",), tools=("linux", "root")),
+          f"scripts/check cgroups --binary {BROKY} --workers 4 --loads uploads rooms full-burst restart;"
+          f" scripts/check cgroups --binary {BROKY} --workers 4 --loads answers drift --resize",
+          needs=("build-release",), tools=("linux", "root")),
     Stage("threads", GATE, STRAINS, "a light load runs on one thread, and a heavy one on all",
           f"scripts/check threads --binary {BROKY}", needs=("build-release",), tools=("linux",)),
     Stage("counts", GATE, STRAINS, "the instructions, tasks, allocations and clock readings of a message stay near their recorded values",

@@ -26,7 +26,12 @@ pub(crate) fn anonymous_bytes() -> Option<usize> {
     static STATUS: LazyLock<Option<File>> = LazyLock::new(|| File::open("/proc/self/status").ok());
     let mut text = [0; 4 << 10];
     let len = STATUS.as_ref()?.read_at(&mut text, 0).ok()?;
-    let (_, rest) = str::from_utf8(text.get(..len)?).ok()?.split_once("RssAnon:")?;
+    anonymous_bytes_in(str::from_utf8(text.get(..len)?).ok()?)
+}
+
+/// The sandbox gVisor reports only the whole resident memory.
+fn anonymous_bytes_in(status: &str) -> Option<usize> {
+    let (_, rest) = status.split_once("RssAnon:").or_else(|| status.split_once("VmRSS:"))?;
     first_number::<usize>(rest)?.checked_mul(1024)
 }
 
@@ -145,6 +150,12 @@ mod tests {
         let used = std::hint::black_box(vec![1_u8; 64 << 20]);
         assert!(anonymous_bytes().unwrap() >= used.len());
         assert!(anonymous_bytes().is_some_and(|bytes| bytes >= used.len()));
+    }
+
+    #[test]
+    fn sandbox_without_anonymous_memory_reports_all_resident_memory() {
+        assert_eq!(anonymous_bytes_in("VmRSS:\t  9 kB\nRssAnon:\t  5 kB\n"), Some(5 << 10));
+        assert_eq!(anonymous_bytes_in("VmSize:\t70 kB\nVmRSS:\t9 kB\nVmData:\t60 kB\n"), Some(9 << 10));
     }
 
     #[test]

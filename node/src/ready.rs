@@ -12,6 +12,7 @@ use broky_net::tls::NodeTls;
 
 use crate::exchange::{Workers, ask};
 use crate::helpers::words::list;
+use crate::memory::process::Guard;
 use crate::worker::{Recovery, ToWorker};
 
 /// The parts of the node on which its readiness depends.
@@ -47,6 +48,9 @@ impl Readiness {
         }
         if self.tls.as_ref().is_some_and(|tls| tls.has_expired()) {
             return Some("the certificate of this node has expired: renew it".to_owned());
+        }
+        if Guard::get().is_some_and(Guard::is_exhausted) {
+            return Some("this node stays at its memory limit, and all its clients wait: raise that limit".to_owned());
         }
         // A recovering node may have the last copies, so a rolling restart must not continue.
         if recovery.vbuckets > 0 {

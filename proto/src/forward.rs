@@ -38,6 +38,10 @@ pub enum ForwardError {
 }
 
 const TAG_MESSAGES: u8 = 1 << 3 | 2;
+const TAG_EXCEPTIONS: u8 = 2 << 3 | 2;
+const TAG_VALUE: u8 = 5 << 3 | 2;
+/// A copy of a value up to this size costs less than a second piece.
+const COPIED_VALUE_BYTES_MAX: usize = 1 << 10;
 /// No leader has this epoch. So the messages of a read can never be stored.
 const NO_EPOCH: u64 = u64::MAX;
 
@@ -106,6 +110,26 @@ pub fn decode(bytes: Bytes) -> Result<(u64, Bytes, Push), ForwardError> {
     Ok((forward.part, forward.push, push))
 }
 
+/// Encodes a leader's answer with a gRPC prefix, in two pieces. The second one is a large value that a read has found, or is
+/// empty. So many readers of one value share its bytes.
+#[must_use]
+pub fn encode_outcome(mut answer: Forwarded) -> (Bytes, Bytes) {
+    let Some(mut last) = answer.exceptions.pop_if(|last| last.value.len() > COPIED_VALUE_BYTES_MAX) else {
+        return (crate::frame::encode(&answer), Bytes::new());
+    };
+    let last_bytes = last.encoded_len();
+    let value = std::mem::take(&mut last.value);
+    // Protobuf allows the fields in any order. Encoding fails only when the buffer has no room, and a `Vec` grows.
+    let mut head = answer.encode_to_vec();
+    head.put_u8(TAG_EXCEPTIONS);
+    let _ = prost::encode_length_delimiter(last_bytes, &mut head);
+    let _ = last.encode(&mut head);
+    head.put_u8(TAG_VALUE);
+    let _ = prost::encode_length_delimiter(value.len(), &mut head);
+    let prefix = crate::frame::prefix(head.len() + value.len());
+    ([&prefix[..], &head].concat().into(), value)
+}
+
 /// Decodes a leader's answer to forwarded messages: the outcome of each message.
 ///
 /// # Errors
@@ -126,6 +150,20 @@ mod tests {
     fn forwarded_push_keeps_its_user() {
         let framed = encode(1, &[], &Push { user: UserId(9), ..Push::default() });
         assert_eq!(decode(framed.slice(crate::frame::PREFIX_LEN..)).unwrap().2.user, UserId(9));
+    }
+
+    #[test]
+    fn answer_shares_a_large_value() {
+        for bytes in [0, COPIED_VALUE_BYTES_MAX, COPIED_VALUE_BYTES_MAX + 1, 1 << 20] {
+            let value = Bytes::from(vec![7; bytes]);
+            let found = crate::data_v1::ForwardException { index: 3, value: value.clone(), ..Default::default() };
+            let answer = Forwarded { part: 9, exceptions: vec![found], messages: 1, positions: Vec::new() };
+            let (head, body) = encode_outcome(answer.clone());
+            assert!(bytes <= COPIED_VALUE_BYTES_MAX || body.as_ptr() == value.as_ptr());
+            let mut deframer = Deframer::new(FORWARD_BYTES_MAX);
+            deframer.push([head, body].concat().into());
+            assert_eq!(decode_outcome(deframer.next_message().unwrap().unwrap()), Ok(answer));
+        }
     }
 
     #[test]

@@ -1,11 +1,12 @@
 """Runs nodes with default settings in real cgroups, and gives them the worst loads. The kernel must kill none of them.
 
 Each size gets one cluster, and its loads follow one another. After each load, the cluster must have its values and jobs, and
-must serve. This needs root.
+must serve. During each load, a light client must not wait for more than 5 s. This needs root.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import selectors
@@ -17,9 +18,10 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from http.client import HTTPException
 from pathlib import Path
 
-from checks.cluster import worst_requests
+from checks.cluster import worst_answers, worst_requests
 from checks.cluster.memory import push
 from checks.nodes import MIB, Cluster, Node, connect_to, post, stop_at_once, wait_for_value
 from checks.script import allow_files, in_turn, new_parser, unavailable
@@ -28,6 +30,9 @@ from checks.script import allow_files, in_turn, new_parser, unavailable
 LARGEST_BYTES = MIB - 1_000
 PRODUCERS = 1_000
 PAUSE_SECONDS = 3
+LIGHT_WAIT_MAX_SECONDS = 5
+# These loads stop the node of the light client.
+STOPS = ("restart", "crash")
 VALUES = 200
 JOBS = 50
 
@@ -41,17 +46,21 @@ def parent_group() -> tuple[Path, dict[str, str]]:
     return Path("/sys/fs/cgroup"), {"memory.max": "{}", "memory.swap.max": "0"}
 
 
+def set_limit(group: Path, limit: int) -> None:
+    for name, text in parent_group()[1].items():
+        (group / name).write_text(text.format(limit))
+
+
 @contextmanager
-def confined(node: Node, limit: int) -> Iterator[None]:
+def confined(node: Node, limit: int) -> Iterator[Path]:
     """Lets the node start in a cgroup of its own."""
-    parent, files = parent_group()
+    parent, _ = parent_group()
     group = parent / f"broky-{os.getpid()}-{node.name}"
     group.mkdir()
     try:
-        for name, text in files.items():
-            (group / name).write_text(text.format(limit))
+        set_limit(group, limit)
         node.wrapper = ["/bin/sh", "-c", 'echo $$ > "$0" && exec "$@"', str(group / "cgroup.procs")]
-        yield
+        yield group
     finally:
         node.kill()
         group.rmdir()
@@ -158,6 +167,21 @@ def rooms(cluster: Cluster, _: float) -> None:
     assert backlogs <= memory / 2, f"the queues take {backlogs / memory:.0%} of the smallest node's memory"
 
 
+def drift(cluster: Cluster, _: float) -> None:
+    """A cache writes values of drifting sizes. One in twenty stays, and keeps a page of the allocator."""
+    node = cluster.nodes[0]
+    for size in 200, 500, 1_000, 1_500, 2_500, 700:
+        free_bytes = node.metric("broky_retained_max_bytes") - node.metric("broky_retained_bytes")
+        values = ({"key": f"cache.{size}.{number}", "payload": "x" * size, "retain": True, "ttl_ms": 2_000 if number % 20 else 0}
+                  for number in range(int(0.8 * free_bytes) // (size + 330)))
+        cluster.push("".join(json.dumps(value) + "\n" for value in values).encode(), "--json")
+
+        def have_expired(before: float = free_bytes) -> bool:
+            return node.metric("broky_retained_max_bytes") - node.metric("broky_retained_bytes") > 0.9 * before
+
+        cluster.wait_for("the values expire", have_expired)
+
+
 def restart(cluster: Cluster, _: float) -> None:
     stop_at_once(cluster.nodes)
     cluster.start(300)
@@ -219,11 +243,38 @@ LOADS: dict[str, Callable[[Cluster, float], None]] = {
     "grpc": partial(burst, BROKY_GRPC_ONLY="1"),
     "uploads": uploads,
     "requests": requests,
+    "answers": worst_answers.read_at_once,
+    "drift": drift,
     "rooms": rooms,
     "full-burst": burst,
     "restart": restart,
     "crash": crash,
 }
+
+
+@contextmanager
+def light_client(node: Node) -> Iterator[list[float]]:
+    """Pushes one byte after another, and repeats each push until it succeeds. The list has the longest wait so far, in seconds."""
+    longest = [0.0]
+    end = threading.Event()
+
+    def keep_pushing() -> None:
+        succeeded = time.monotonic()
+        while not end.wait(0.05):
+            status = None
+            with suppress(OSError, HTTPException):
+                status, _ = post(node.address, "/v1/push/light", b"x")
+            longest[0] = max(longest[0], time.monotonic() - succeeded)
+            if status == 200:
+                succeeded = time.monotonic()
+
+    thread = threading.Thread(target=keep_pushing)
+    thread.start()
+    try:
+        yield longest
+    finally:
+        end.set()
+        thread.join()
 
 
 def survive(binary: str, limits: list[int], flags: list[str], loads: list[str], seconds: float) -> str:
@@ -239,12 +290,13 @@ def survive(binary: str, limits: list[int], flags: list[str], loads: list[str], 
         texts = [f"the history fills {history:.0%}"]
         for name in loads:
             try:
-                with peaks(cluster.nodes[0]) as peak:
+                with peaks(cluster.nodes[0]) as peak, light_client(cluster.nodes[0]) as wait:
                     LOADS[name](cluster, seconds)
                     check_data(cluster)
+                assert wait[0] <= LIGHT_WAIT_MAX_SECONDS or name in STOPS, f"a light client has waited {wait[0]:.1f} s"
             except AssertionError as error:
                 raise AssertionError(f"{', '.join(texts)}; in {name}: {error}") from error
-            texts.append(f"{name} takes {peak[0]} MiB")
+            texts.append(f"{name} takes {peak[0]} MiB and delays a light client by {wait[0]:.1f} s")
     return ", ".join(texts)
 
 
@@ -272,6 +324,22 @@ def shrink(binary: str, flags: list[str], size: int) -> str:
     return f"the node starts with {limit} MiB, and takes {peak[0]} MiB"
 
 
+def resize(binary: str, flags: list[str]) -> str:
+    """An operator halves the limit of a running node, which then fills its history. Later the old limit returns."""
+    cluster = Cluster(binary, *flags, size=1)
+    node = cluster.nodes[0]
+    with confined(node, 512 * MIB) as group, cluster, peaks(node) as peak:
+        add_data(cluster)
+        histories = []
+        for limit in 256 * MIB, 512 * MIB:
+            set_limit(group, limit)
+            push(cluster, "history", 16 << 10, 600 * MIB)
+            check_data(cluster)
+            histories.append(int(node.metric("broky_memory_used_bytes")) // MIB)
+        assert histories[1] > 300, f"the history stays at {histories[1]} MiB"
+    return f"the history has {histories[0]} MiB, and later {histories[1]} MiB; the node takes {peak[0]} MiB"
+
+
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--limits", nargs="*", default=["256"], metavar="MIB",
@@ -280,6 +348,7 @@ def main() -> None:
     parser.add_argument("--loads", nargs="+", choices=LOADS, default=list(LOADS))
     parser.add_argument("--seconds", type=float, default=2, help="the length of a load, beside its pause")
     parser.add_argument("--shrink", action="store_true", help="also load a saved file in a smaller container")
+    parser.add_argument("--resize", action="store_true", help="also change the limit of a running node")
     options = parser.parse_args()
     if os.geteuid():
         unavailable("this check makes cgroups", "run it as root")
@@ -293,6 +362,8 @@ def main() -> None:
     parts: dict[str, Callable[[], str]] = {
         f"{text} MiB": partial(survive, options.binary, limits(text), flags, options.loads, options.seconds) for text in options.limits
     }
+    if options.resize:
+        parts["changed limit"] = partial(resize, options.binary, flags)
     if options.shrink:
         parts["smaller container, alone"] = partial(shrink, options.binary, flags, 1)
         parts["smaller container, beside others"] = partial(shrink, options.binary, flags, 3)

@@ -16,6 +16,7 @@
 //! Until then they count as memory, and stay in the indexes that span the shard. No two values share a location, so such
 //! an entry never leads to a value of the next log.
 
+mod compact;
 mod evictable;
 mod value;
 
@@ -29,6 +30,7 @@ use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{Fields, Stored, TS_CLUSTER_LEN, Terms, stored_len, stored_len_max, stored_messages};
 use bytes::Bytes;
 
+use self::compact::Compaction;
 pub use self::evictable::{Evictable, Pool, Rank};
 pub(crate) use self::value::Location;
 use self::value::{Keyed, Value};
@@ -93,6 +95,7 @@ pub struct Retained {
     /// Counts the values that are not in `evictable`.
     tally: Tally,
     evictable: Evictable,
+    compaction: Compaction,
 }
 
 impl Retained {
@@ -107,6 +110,7 @@ impl Retained {
             cluster_ns: i64::MIN,
             tally: Tally::default(),
             evictable: Evictable::default(),
+            compaction: Compaction::default(),
         }
     }
 
@@ -267,6 +271,7 @@ impl Retained {
     /// its size from the sums. Returns its part of [`Retained::kept_bytes`].
     fn release(&mut self, vbucket: VBucketId, value: Arc<Value>) -> usize {
         let stored = &value.stored;
+        self.compaction.note_freed(stored.len());
         let Some((message, fields)) = scan_stored(stored) else {
             unreachable!("`take` kept a value of vbucket {vbucket} that it could not scan")
         };
@@ -561,6 +566,37 @@ mod tests {
 
     fn offsets(retained: &Retained) -> Vec<u64> {
         retained.from(VBUCKET, Offset(0)).map(|(offset, _)| offset.0).collect()
+    }
+
+    #[test]
+    fn compaction_moves_each_unshared_value_after_many_were_freed() {
+        let mut retained = Retained::new(VBucketCount::DEFAULT);
+        for offset in 0..2_000 {
+            let ttl_ms = u32::from(offset % 20 != 0);
+            let message = Message {
+                key: offset.to_string().into(),
+                payload: vec![1; 1_000].into(),
+                ttl_ms,
+                ..Message::default()
+            };
+            retained.take(VBUCKET, &stored_at(offset, 0, &message));
+        }
+        assert!(!retained.compact(), "no value was freed");
+        while retained.next_expiry().is_some() {
+            retained.expire(i64::MAX);
+        }
+        let values = |retained: &Retained| Vec::from_iter(retained.from(VBUCKET, Offset(0)).map(|(_, it)| it.to_vec()));
+        let places = |retained: &Retained| Vec::from_iter(retained.from(VBUCKET, Offset(0)).map(|(_, it)| it.as_ptr()));
+        let old_values = values(&retained);
+        let old_places = places(&retained);
+        let bytes = retained.bytes();
+        let _job = retained.from(VBUCKET, Offset(0)).next().unwrap().1.clone();
+        let steps = std::iter::from_fn(|| retained.compact().then_some(())).take(100).count();
+        assert_eq!(steps, old_values.len().div_ceil(FREED_PER_STEP));
+        assert_eq!(values(&retained), old_values);
+        let is_moved = Vec::from_iter(places(&retained).iter().zip(&old_places).map(|(new, old)| new != old));
+        assert_eq!(is_moved, [[false].as_slice(), &[true; 99]].concat());
+        assert_eq!((retained.bytes(), retained.by_key.len(), retained.extents.at(VBUCKET).values), (bytes, 100, 100));
     }
 
     #[test]

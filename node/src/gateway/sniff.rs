@@ -28,11 +28,11 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// How long the node waits for a rejected client to read the answer and close the connection.
 const DISMISS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How many bytes may wait in the kernel for an HTTP/1 or MQTT client. Neither limits the bytes in flight. Without this
-/// limit, some hundred readers that never read use up the kernel's memory for TCP, and all connections stall.
-const HTTP1_UNSENT_BYTES_MAX: u32 = 64 << 10;
+/// How many bytes may wait in the kernel for a client. Without this limit, a hundred readers that never read fill the memory
+/// of a container. The window of HTTP/2 is no help, because the client chooses it.
+const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
-/// When such a client takes no byte for this long, it counts as gone. A quiet event stream sends bytes every 15 s.
+/// When an HTTP/1 or MQTT client takes no byte for this long, it counts as gone. A quiet event stream sends bytes every 15 s.
 pub(super) const HTTP1_STALL_MAX: Duration = Duration::from_secs(45);
 /// The same limit for a connection with a member of a group, which gets a heartbeat each second. A member that is gone
 /// delays each job that it gets.
@@ -103,6 +103,9 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, has_begun_tls: bool) ->
         },
         None => Stream::Plain(socket),
     };
+    if stream.limit_unsent(UNSENT_BYTES_MAX).is_err() {
+        return Sniffed::Silent;
+    }
     let mut read = Vec::with_capacity(OFFER_BYTES);
     match read_preface(&mut stream, &mut read).await {
         Ok(true) if tls.is_some() && !has_begun_tls => {
@@ -131,13 +134,11 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, has_begun_tls: bool) ->
             dismiss(&mut stream, http1_answer(true).as_bytes()).await;
             Sniffed::Refused(io::Error::other("the client does not use TLS"))
         }
-        Ok(false) => {
-            match stream.limit_unsent(HTTP1_UNSENT_BYTES_MAX).and_then(|()| stream.limit_stall(HTTP1_STALL_MAX)) {
-                Ok(()) if is_mqtt(&read) => Sniffed::Mqtt(Replayed::new(stream, read.into())),
-                Ok(()) => Sniffed::Http1(Replayed::new(stream, read.into())),
-                Err(_) => Sniffed::Silent,
-            }
-        }
+        Ok(false) => match stream.limit_stall(HTTP1_STALL_MAX) {
+            Ok(()) if is_mqtt(&read) => Sniffed::Mqtt(Replayed::new(stream, read.into())),
+            Ok(()) => Sniffed::Http1(Replayed::new(stream, read.into())),
+            Err(_) => Sniffed::Silent,
+        },
         Err(_) => Sniffed::Silent,
     }
 }

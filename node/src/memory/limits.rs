@@ -54,6 +54,13 @@ impl MemoryLimit {
             [shared(platform::memory_bytes(), LimitSource::Machine), group, shared(process, LimitSource::Process)];
         limits.into_iter().flatten().min_by_key(|limit| limit.bytes)
     }
+
+    /// This limit with the size that the cgroup has now. `None` without such a limit, and when the process can open no file.
+    pub(crate) fn renewed(&self) -> Option<Self> {
+        let present = Self::current().filter(|limit| limit.source == LimitSource::ControlGroup)?;
+        // A command that an operator runs in the container does not end the ownership.
+        Some(Self { own_group: self.own_group.clone().or(present.own_group), ..present })
+    }
 }
 
 /// The margin that the node subtracts from `ulimit -v` to get its usable memory. That limit also counts address space

@@ -269,7 +269,8 @@ impl Shell {
             tracing::warn!(shards, advised, "this node has cores for more shards than the cluster was founded with");
         }
         let kept_bytes_max = MemoryLimit::current().map_or(usize::MAX, |limit| limit.most_for_kept());
-        let memory = budget(&self.config, shards)?.with_kept_cap(kept_bytes_max).with_copy_report(note_transfer);
+        let memory = budget(&self.config, shards)?.with_copy_report(note_transfer);
+        memory.fit_into(memory.limit_bytes(), kept_bytes_max);
         if let Some(release) = self.config.release_memory {
             Guard::install(
                 release,

@@ -94,6 +94,7 @@ pub(crate) async fn run(Start { config, shard, out, gateway, mut inbox }: Start<
         spawn(worker.clone().keep_expiring()),
         spawn(worker.clone().keep_aging_retries()),
         spawn(worker.clone().keep_giving_room()),
+        spawn(worker.clone().keep_compacting()),
         spawn(worker.clone().keep_rerouting()),
         spawn(worker.clone().keep_noticing()),
         spawn(worker.clone().keep_ticking()),

@@ -245,7 +245,7 @@ impl Worker {
             self.dispatch_relays(outbox);
         }
         take_each(answers, |answer| self.pushes.answer(answer.caller));
-        take_each(to_forwarders, |(queue, outcome)| queue.push(outcome.into()));
+        take_each(to_forwarders, |(queue, outcome)| queue.push(outcome));
         take_each(forwards, |(member, part)| self.forward(member, part));
         self.notify_tasks(&mut effects);
         // The remaining actions change the shard again, so its earlier frames must be on their way by now.

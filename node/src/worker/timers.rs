@@ -43,6 +43,18 @@ impl Worker {
         }
     }
 
+    /// Compacts the values whenever the process is short of memory.
+    pub(super) async fn keep_compacting(self: Arc<Self>) {
+        let Some(guard) = Guard::get() else { return };
+        let mut shortage = guard.watch_shortage();
+        while shortage.changed().await.is_ok() {
+            while self.shard.write().compact_values() {
+                guard.check();
+                give_way().await;
+            }
+        }
+    }
+
     /// Frees and announces retained values when they expire, and evicts those that must give way. Otherwise they would keep
     /// other shards from storing theirs.
     pub(super) async fn keep_expiring(self: Arc<Self>) {

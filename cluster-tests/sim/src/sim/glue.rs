@@ -148,7 +148,7 @@ impl World {
         self.carry_out_for_shard(at, &mut effects.shard);
         for (stream, outcome) in effects.to_forwarders {
             if self.streams.get(stream).is_some_and(|it| it.end(Side::Listener).is_open) {
-                self.send(stream, Side::Dialler, Item::Frame(outcome));
+                self.send(stream, Side::Dialler, Item::Frame([outcome.head, outcome.body].concat().into()));
             }
         }
         effects.forwards.into_iter().for_each(|(member, part)| self.forward(at, member, part));

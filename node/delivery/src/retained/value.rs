@@ -47,6 +47,11 @@ impl Value {
         Self { stored, key_partition: in_stored(key_partition), key: in_stored(fields.key) }
     }
 
+    /// The same value in new memory.
+    pub(super) fn copied(&self) -> Self {
+        Self { stored: Bytes::copy_from_slice(&self.stored), ..*self }
+    }
+
     /// A value without a message, to search an index with.
     #[expect(clippy::cast_possible_truncation, reason = "both come from a request of a few MiB")]
     pub(super) fn probe(key_partition: &[u8], key: &[u8]) -> Self {

@@ -345,7 +345,7 @@ impl Driver {
 
     fn carry_out(&mut self, action: Action) {
         match action {
-            Action::Respond(call, frame) => {
+            Action::Respond(call, frame) | Action::Show(call, frame) => {
                 let response = ConsumeResponse::decode(&frame[PREFIX_LEN..]).unwrap();
                 self.answers.insert(call, Ok(response.jobs.unwrap_or_default()));
             }

@@ -3,7 +3,7 @@
 use broky_proto::id::Member;
 use broky_proto::time::Timestamp;
 use broky_proto::wire::Push;
-use broky_shard::{Outbox, Post, Reply, ShardId, Ticket};
+use broky_shard::{Frame, Outbox, Post, Reply, ShardId, Ticket};
 use bytes::Bytes;
 
 use super::{OwnerTicket, RequestId};
@@ -49,7 +49,7 @@ pub struct Effects<Caller, Peer> {
     /// Requests of this worker whose messages all have an outcome.
     pub answers: Vec<Answer<Caller>>,
     /// Framed outcomes, for the nodes that have forwarded these requests.
-    pub to_forwarders: Vec<(Peer, Bytes)>,
+    pub to_forwarders: Vec<(Peer, Frame)>,
     /// Framed parts of requests, for the processes that lead their vbuckets. They must keep their order.
     pub forwards: Vec<(Member, Bytes)>,
     /// Messages wait in the router. Call [`Core::handle_timeout`](super::Core::handle_timeout) at the router's next timeout.

@@ -2,10 +2,9 @@
 
 use std::mem;
 
-use broky_proto::frame;
+use broky_proto::forward;
 use broky_proto::wire::Push;
-use broky_shard::{Collector, PartOutcome};
-use bytes::Bytes;
+use broky_shard::{Collector, Frame, PartOutcome};
 use slab::Slab;
 
 use super::{Answer, Runtime};
@@ -151,12 +150,13 @@ impl<Peer> Forwarded<Peer> {
     }
 
     /// Adds an outcome. Returns the sender and its framed answer when the part is complete.
-    pub(super) fn handle_outcome(&mut self, key: usize, outcome: PartOutcome) -> Option<(Peer, Bytes)> {
+    pub(super) fn handle_outcome(&mut self, key: usize, outcome: PartOutcome) -> Option<(Peer, Frame)> {
         if !self.0.get_mut(key)?.collector.take(outcome) {
             return None;
         }
         let ForwardedPart { number, collector, from } = self.0.remove(key);
-        Some((from, frame::encode(&collector.into_part().into_forwarded(number))))
+        let (head, body) = forward::encode_outcome(collector.into_part().into_forwarded(number));
+        Some((from, Frame { head, body }))
     }
 }
 

@@ -28,7 +28,7 @@ const GRAIN_BYTES: usize = 16 << 10;
 pub struct Budget {
     limit_bytes: usize,
     evictable_cap_bytes: usize,
-    kept_cap_bytes: usize,
+    fit: Arc<Fit>,
     /// See [`Budget::with_copy_report`].
     report_copy: fn(usize),
     /// The part of the limit that the rest of the process leaves to the shards.
@@ -43,6 +43,13 @@ pub struct Budget {
     replicated_bytes: Arc<AtomicU64>,
     advances: Arc<AtomicU64>,
     retries: RetryRoom,
+}
+
+/// See [`Budget::fit_into`].
+#[derive(Debug)]
+struct Fit {
+    memory_bytes: AtomicUsize,
+    kept_bytes: AtomicUsize,
 }
 
 /// The counters from which the shards derive their [`CursorRounds`].
@@ -164,7 +171,7 @@ impl Budget {
             report_copy: |_| (),
             limit_bytes,
             evictable_cap_bytes: usize::MAX,
-            kept_cap_bytes: usize::MAX,
+            fit: Arc::new(Fit { memory_bytes: limit_bytes.into(), kept_bytes: usize::MAX.into() }),
             ceiling_bytes: Arc::new(AtomicUsize::new(limit_bytes)),
             reserved_bytes: Arc::default(),
             accounts,
@@ -253,13 +260,20 @@ impl Budget {
 
     /// The memory of values and groups when the largest shares and the common rooms are all full.
     pub(crate) fn kept_bytes_max(&self) -> usize {
-        (self.limit_bytes / 16 * 13).min(self.kept_cap_bytes)
+        (self.limit_bytes / 16 * 13).min(self.fit.kept_bytes.load(Relaxed))
     }
 
-    /// Lets leaders and followers keep at most this many bytes of values and groups, because the process has no room for more.
+    /// Adapts the budget to the limit of the process. A ceiling may then shorten the history as with a limit of `memory_bytes`.
+    /// Leaders and followers keep at most `kept_bytes` of values and groups.
+    pub fn fit_into(&self, memory_bytes: usize, kept_bytes: usize) {
+        self.fit.memory_bytes.store(memory_bytes.min(self.limit_bytes), Relaxed);
+        self.fit.kept_bytes.store(kept_bytes, Relaxed);
+    }
+
+    /// The part of the limit that fits into the process: see [`Budget::fit_into`].
     #[must_use]
-    pub fn with_kept_cap(self, kept_cap_bytes: usize) -> Self {
-        Self { kept_cap_bytes, ..self }
+    pub fn fitting_bytes(&self) -> usize {
+        self.fit.memory_bytes.load(Relaxed)
     }
 
     /// Makes the shards call `report_copy` with the size of each block that they copy, as for an eviction. The allocator
@@ -392,7 +406,7 @@ impl Budget {
     fn smallest_room_bytes(&self, kept_bytes: usize) -> usize {
         let (limit, target) =
             self.smaller_bytes().map_or((self.limit_bytes, self.target_bytes()), |it| (it, it - it / 8));
-        target.saturating_sub(kept_bytes).max(limit.div_ceil(8))
+        target.saturating_sub(kept_bytes).max(limit.min(self.fitting_bytes()).div_ceil(8))
     }
 
     /// The limits of a node's pins. They may hold half of the history. The backlogs exceed their share by the pinned jobs at most,

@@ -231,9 +231,11 @@ impl Allocator<'_> {
         let pinned_bytes = self.memory.arenas.pinned_bytes() + memory.sum_of_others(*shard).pinned_bytes;
         let producer_bytes = memory.retries().used_bytes();
         let room_bytes = memory.target_bytes().saturating_sub(kept_bytes + pinned_bytes + producer_bytes);
-        let history_bytes_min = (room_bytes / 2).max(memory.limit_bytes() / 8);
+        let history_bytes_min = (room_bytes / 2).max(memory.fitting_bytes() / 8);
         let wanted = (kept_bytes.saturating_sub(COVERED_BYTES) / 3).min(room_bytes.saturating_sub(history_bytes_min));
-        let kept_min = ((room_bytes - wanted) / 2).max(memory.limit_bytes() / 8);
+        // After a reduction of the container's limit, the half is that of the room which still fits.
+        let lost_bytes = memory.limit_bytes() - memory.fitting_bytes();
+        let kept_min = ((room_bytes - wanted).saturating_sub(lost_bytes) / 2).max(memory.fitting_bytes() / 8);
         let yielded = (memory.limit_bytes() - memory.ceiling_bytes()).min(room_bytes.saturating_sub(kept_min));
         // One step evicts the whole increase.
         let order = &mut self.memory.order;

@@ -50,6 +50,11 @@ impl Shard {
         self.delivery.retained().next_expiry()
     }
 
+    /// See [`Retained::compact`](broky_delivery::Retained::compact).
+    pub fn compact_values(&mut self) -> bool {
+        self.delivery.retained_mut().compact()
+    }
+
     /// Announces the expired values with `announce_expiry` in the vbuckets that this shard leads. Returns when to call this
     /// again, on the cluster clock.
     ///

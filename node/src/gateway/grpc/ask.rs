@@ -28,7 +28,7 @@ pub(super) async fn responders(session: Session, request: Request<Received>) -> 
 pub(super) async fn value(session: Session, request: Request<Received>) -> Result<ServerBody, Refusal> {
     let response = session.value(read(&session, request).await?).await?;
     let framed = [&frame::prefix(response.len())[..], &response].concat();
-    Ok(ServerBody::Unary(Some(session.charged(framed.into())?), Some(ok_trailers())))
+    Ok(ServerBody::Unary(Some(session.charged_read(framed.into())?), Some(ok_trailers())))
 }
 
 async fn read<M: Message + Default>(session: &Session, request: Request<Received>) -> Result<M, Refusal> {

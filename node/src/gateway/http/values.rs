@@ -66,7 +66,7 @@ pub(super) async fn value(
     let tag = etag(value.offset);
     let (status, payload) = match has_tag(headers, &tag.1) {
         true => (StatusCode::NOT_MODIFIED, Bytes::new()),
-        false => (StatusCode::OK, session.charged(Bytes::copy_from_slice(&value.payload))?),
+        false => (StatusCode::OK, session.charged_read(Bytes::copy_from_slice(&value.payload))?),
     };
     let mut response = HttpBody::Whole(payload).respond(status, "application/octet-stream");
     response.headers_mut().extend([tag]);

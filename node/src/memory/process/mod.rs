@@ -3,7 +3,8 @@
 //! No count covers all memory: libraries buffer frames, the allocator keeps freed pages, and the kernel charges sockets. So the
 //! node measures the process, and answers in three steps as it nears the limit ([`marks`]):
 //!
-//! 1. The allocator returns its free memory, and the shards evict history for the rest of the excess.
+//! 1. The allocator returns its free memory, and the shards evict history for the rest of the excess. They also compact
+//!    their values.
 //! 2. Clients that send much wait, and their large requests are rejected ([`intake`]).
 //! 3. All clients wait.
 //!
@@ -50,6 +51,10 @@ const WATCH_PERIOD: Duration = Duration::from_millis(1);
 const WATCH_ROUNDS: usize = 3_000;
 /// Each node thread returns its free memory at most so often, beside its own measurements.
 const RELEASE_PERIOD: Duration = Duration::from_millis(250);
+/// After measurements, the guard reads the system's limit at most so often. A flood fills some dozen MiB in this time.
+const LIMIT_LIFE: Duration = Duration::from_millis(32);
+/// After this time under critical pressure, the node is not ready.
+const EXHAUSTED_AFTER: Duration = Duration::from_secs(10);
 /// The margin covers a request that takes up to this much memory.
 const UNRESERVED_BYTES_MAX: usize = 5 << 20;
 /// The history leaves room for the retry of a rejected request for this long.
@@ -75,7 +80,9 @@ pub(crate) enum Pressure {
 
 /// Measures the process, and sets the pressure and the ceiling of the shards.
 pub(crate) struct Guard {
+    /// The system's limit at the start, and its present size.
     system: MemoryLimit,
+    system_bytes: AtomicUsize,
     /// Returns the allocator's free memory to the system.
     release: fn(),
     /// The number of node threads.
@@ -94,6 +101,8 @@ pub(crate) struct Guard {
     short: watch::Sender<()>,
     /// Wakes the control thread in a burst near the limit.
     burst: Notify,
+    /// Wakes the control thread after a measurement.
+    measured: Notify,
 }
 
 struct Latest {
@@ -102,6 +111,8 @@ struct Latest {
     checked_at: Instant,
     kernel_at: Instant,
     kernel_bytes: usize,
+    /// Since when each measurement has found critical pressure.
+    critical_since: Option<Instant>,
     /// The size of the latest rejected reservation, and its time.
     rejected: (usize, Instant),
 }
@@ -199,6 +210,7 @@ impl Guard {
             checked_at: now,
             kernel_at: now,
             kernel_bytes: 0,
+            critical_since: None,
             rejected: (0, now),
         });
         let lowered = watch::Sender::new(());
@@ -206,6 +218,7 @@ impl Guard {
         let reserved_bytes = AtomicUsize::new(0);
         let burst = Notify::new();
         let new = || Self {
+            system_bytes: system.usable_bytes().into(),
             system,
             release,
             threads,
@@ -218,8 +231,47 @@ impl Guard {
             lowered,
             short: watch::Sender::new(()),
             burst,
+            measured: Notify::new(),
         };
-        drop(crate::helpers::task::spawn(GUARD.get_or_init(new).keep_watching()));
+        let guard = GUARD.get_or_init(new);
+        drop(crate::helpers::task::spawn(guard.keep_watching()));
+        drop(crate::helpers::task::spawn(guard.keep_following_limit()));
+    }
+
+    /// An operator can resize a running container. Only work that allocates wakes this task, so an idle node sleeps.
+    async fn keep_following_limit(&self) {
+        loop {
+            self.measured.notified().await;
+            if let Some(limit) = self.system.renewed() {
+                self.follow(&limit);
+            }
+            tokio::time::sleep(LIMIT_LIFE).await;
+        }
+    }
+
+    fn follow(&self, limit: &MemoryLimit) {
+        let bytes = limit.usable_bytes();
+        if self.system_bytes.swap(bytes, Relaxed) == bytes {
+            return;
+        }
+        tracing::info!(bytes, "the memory limit of the process has changed");
+        let memory_bytes = if limit.bytes < self.system.bytes { limit.most_for_messages() } else { usize::MAX };
+        self.budget.fit_into(memory_bytes, limit.most_for_kept());
+        self.check();
+    }
+
+    /// Whether all clients have had to wait for so long that they are better off at another node.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        if pressure() != Pressure::Critical {
+            return false;
+        }
+        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        latest.critical_since.is_some_and(|since| since.elapsed() > EXHAUSTED_AFTER)
+    }
+
+    /// Changes whenever the process has too little room, although the allocator has returned its free memory.
+    pub(crate) fn watch_shortage(&self) -> watch::Receiver<()> {
+        self.short.subscribe()
     }
 
     async fn keep_watching(&self) {
@@ -238,7 +290,7 @@ impl Guard {
 
     /// The memory that the process may use now.
     pub(crate) fn limit_bytes(&self) -> usize {
-        process_limit_bytes(self.budget.limit_bytes(), self.clients.used_bytes()).min(self.system.usable_bytes())
+        process_limit_bytes(self.budget.limit_bytes(), self.clients.used_bytes()).min(self.system_bytes.load(Relaxed))
     }
 
     /// The part of `--memory` that the rest of the process needs now.
@@ -297,12 +349,9 @@ impl Guard {
             own_bytes = anonymous_bytes().unwrap_or(own_bytes);
         }
         let used_bytes = own_bytes + latest.kernel_bytes;
-        if marks.needs_room(used_bytes) {
-            self.short.send_replace(());
-        }
         // Only the system's limit takes history. Below that, `--memory` is the operator's word.
         let before = self.budget.ceiling_bytes();
-        let ceiling = Marks::of(self.system.usable_bytes(), self.threads).ceiling_bytes(
+        let ceiling = Marks::of(self.system_bytes.load(Relaxed), self.threads).ceiling_bytes(
             used_bytes + wanted_bytes,
             shard_bytes,
             before,
@@ -311,14 +360,21 @@ impl Guard {
         if ceiling < before {
             self.lowered.send_replace(());
         }
-        let promised_bytes = used_bytes + unused_floor_bytes(self.budget.limit_bytes(), shard_bytes);
+        let promised_bytes = used_bytes + unused_floor_bytes(self.budget.fitting_bytes(), shard_bytes);
         let pressure = marks.pressure(promised_bytes);
         PRESSURE.store(pressure as u8, Relaxed);
+        // Pressure also counts the empty part of the history's floor. Only a release or a compaction can end it then.
+        if marks.needs_room(used_bytes) || pressure != Pressure::None {
+            self.short.send_replace(());
+        }
         if pressure != Pressure::None {
             self.shortages.note(Cause::ProcessMemory);
         }
         self.allowed_bytes.store(marks.traffic_bytes(promised_bytes), Relaxed);
         latest.measured_at = Instant::now();
+        latest.critical_since =
+            (pressure == Pressure::Critical).then(|| latest.critical_since.unwrap_or(latest.measured_at));
+        self.measured.notify_one();
         promised_bytes
     }
 }

@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::Driver;
 use super::call::ResponseSender;
 use crate::facts::shortages::Cause;
+use crate::memory::clients::Purpose;
 use crate::threads::{OwnedTask, spawn};
 use crate::worker::Errand;
 use crate::worker::Worker;
@@ -81,6 +82,10 @@ impl Driver {
                     self.tell(|coordinator, host, out| coordinator.handle_call_full(host, id, out));
                 }
             }
+            Action::Show(id, response) => match self.0.clients.memory.charge_answer(Purpose::Repeatable, response) {
+                Ok(response) => self.carry_out(Action::Respond(id, response)),
+                Err(refusal) => self.carry_out(Action::End(id, Some(refusal))),
+            },
             Action::Heartbeat(id, response) => {
                 if let Some(call) = groups.calls.borrow().get(&id).filter(|call| call.responses.is_empty()) {
                     // This send cannot fail, because the queue is empty.

@@ -11,8 +11,8 @@ use broky_proto::v1::ErrorCode;
 use tokio::time::Sleep;
 
 use super::Session;
-use super::held::SMALL_BYTES_MAX;
 use crate::facts::shortages::Cause;
+use crate::memory::clients::SMALL_BYTES_MAX;
 use crate::worker::Worker;
 
 /// Time that a client has to complete a message, or to send another [`PROGRESS_BYTES`] of it.

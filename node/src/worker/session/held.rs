@@ -11,12 +11,9 @@ use bytes::Bytes;
 
 use super::Session;
 use crate::facts::shortages::{Cause, Shortages};
-use crate::memory::clients::Charge;
+use crate::memory::clients::{Charge, SMALL_BYTES_MAX, keep_with};
 use crate::memory::process::Reservation;
 use crate::worker::request_bytes::RequestBytes;
-
-/// A request or a response of this size is neither counted nor rejected.
-pub(super) const SMALL_BYTES_MAX: usize = 16 << 10;
 
 /// Bytes that count until this value is dropped.
 #[derive(Default)]
@@ -24,11 +21,6 @@ pub(crate) struct Held {
     request: Option<(RequestBytes, usize)>,
     charge: Option<Charge>,
     _reservation: Reservation,
-}
-
-struct Counted {
-    bytes: Bytes,
-    _held: Held,
 }
 
 impl Session {
@@ -74,7 +66,7 @@ impl Held {
 
     pub(super) fn attach(self, bytes: Bytes) -> Bytes {
         let is_counted = self.request.is_some() || self.charge.is_some();
-        if is_counted { Bytes::from_owner(Counted { bytes, _held: self }) } else { bytes }
+        if is_counted { keep_with(bytes, self) } else { bytes }
     }
 }
 
@@ -83,11 +75,5 @@ impl Drop for Held {
         if let Some((total, bytes)) = &self.request {
             total.resize(*bytes, 0);
         }
-    }
-}
-
-impl AsRef<[u8]> for Counted {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
     }
 }

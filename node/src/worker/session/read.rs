@@ -6,22 +6,7 @@ use broky_proto::{exact_pattern, read};
 use bytes::Bytes;
 
 use super::Session;
-use crate::memory::clients::{Charge, Purpose};
-
-/// The charge of a call covers a response up to this size.
-const UNCHARGED_BYTES_MAX: usize = 1 << 10;
-
-/// A response that counts towards the memory of clients until its transport has sent it.
-struct Charged {
-    bytes: Bytes,
-    _charge: Charge,
-}
-
-impl AsRef<[u8]> for Charged {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
+use crate::memory::clients::Purpose;
 
 impl Session {
     /// Reads the retained value of one key. Returns an encoded `ValueResponse`.
@@ -41,10 +26,11 @@ impl Session {
 
     /// Counts a large response towards the memory of clients, because a slow client can keep it for long.
     pub(crate) fn charged(&self, bytes: Bytes) -> Result<Bytes, Refusal> {
-        if bytes.len() <= UNCHARGED_BYTES_MAX {
-            return Ok(bytes);
-        }
-        let charge = self.worker.clients.memory.charge(Purpose::Reader, bytes.len())?;
-        Ok(Bytes::from_owner(Charged { bytes, _charge: charge }))
+        self.worker.clients.memory.charge_answer(Purpose::Reader, bytes)
+    }
+
+    /// Like [`Self::charged`], for a response that the client can ask for again. A node that is short of memory refuses it.
+    pub(crate) fn charged_read(&self, bytes: Bytes) -> Result<Bytes, Refusal> {
+        self.worker.clients.memory.charge_answer(Purpose::Repeatable, bytes)
     }
 }

@@ -214,10 +214,10 @@ impl World {
         let of_crew = self.options.has_crew().then(|| (at, self.nodes[at.node].life));
         let driver = &mut self.nodes[at.node].process.as_mut().unwrap().workers[usize::from(at.shard)].groups;
         match action {
-            Action::Respond(call, frame) | Action::Heartbeat(call, frame) if has_desk => {
+            Action::Respond(call, frame) | Action::Show(call, frame) | Action::Heartbeat(call, frame) if has_desk => {
                 self.pass_to_desk(at, call, Some(frame))
             }
-            Action::Respond(call, frame) | Action::Heartbeat(call, frame) => {
+            Action::Respond(call, frame) | Action::Show(call, frame) | Action::Heartbeat(call, frame) => {
                 self.shop.workers.heard.extend(of_shop.map(|to| (to, call, Some(frame.clone()))));
                 self.crew.heard.extend(of_crew.map(|to| (to, call, Some(frame.clone()))));
                 self.teams.heard.extend(of_teams.map(|to| (to, call, Some(frame.clone()))));

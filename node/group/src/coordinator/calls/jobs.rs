@@ -13,6 +13,7 @@ use broky_proto::time::Timestamp;
 use broky_proto::v1::{
     ConsumeResponse, ErrorCode, Job, JobState, JobsResponse, MessagePlace, Receipt, ReceiptResult, SettleKind,
 };
+use prost::Message as _;
 
 use super::member::{check_takers, nack_of};
 use super::orders::{Cancellations, RECALL_WAIT};
@@ -36,6 +37,9 @@ const SCANS_MAX: usize = 256;
 /// A pass over this many jobs appears to callers as one step. A list visits them in one turn. A retry or a deletion takes
 /// several turns, while the deliveries and the other passes wait. Concurrent passes share this number.
 const VISITS_MAX: usize = 8_192;
+/// The lookups that wait for one commit are encoded in one step. Their large responses may have this size together.
+const SHOWN_BYTES_MAX: usize = 16 << 20;
+const SMALL_RESPONSE_BYTES_MAX: usize = 1 << 10;
 /// A call fails when its commit takes longer.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -64,6 +68,8 @@ struct Uncommitted {
     until: Timestamp,
     response: JobsResponse,
     taken: Option<Taken>,
+    /// The size of the response, if the call only reads jobs.
+    shown_bytes: Option<usize>,
 }
 
 impl JobCalls {
@@ -108,7 +114,7 @@ impl JobCalls {
             }
             Task::Get(name) => {
                 let jobs = group.named_job(&name).into_iter().collect();
-                self.commit(cx, group, call, JobsResponse { jobs, ..JobsResponse::default() });
+                self.show_committed(cx, group, call, JobsResponse { jobs, ..JobsResponse::default() })?;
             }
             Task::Count => {
                 let jobs = Some(JobsResponse { counts: Some(group.counts()), ..JobsResponse::default() });
@@ -120,7 +126,7 @@ impl JobCalls {
             }
             Task::Trail(from) => {
                 let page = self.trail.page(cx.now(), group, from);
-                self.commit(cx, group, call, page);
+                self.show_committed(cx, group, call, page)?;
             }
             Task::Scan(scan) => {
                 if scan.wants_positions {
@@ -191,7 +197,7 @@ impl JobCalls {
         let response = JobsResponse { jobs: taken.leases.iter().filter_map(job).collect(), ..JobsResponse::default() };
         let call = call_of(cx, taken.poll);
         let until = cx.now().plus(COMMIT_TIMEOUT);
-        self.uncommitted.push_back(Uncommitted { call, batch, until, response, taken: Some(taken) });
+        self.uncommitted.push_back(Uncommitted { call, batch, until, response, taken: Some(taken), shown_bytes: None });
     }
 
     /// Handles a caller that has gone. Its jobs return without an attempt.
@@ -238,7 +244,7 @@ impl JobCalls {
             let restore_bytes = group.restore_bytes() as u64;
             let enqueued_end = group.progress().enqueued_end().0;
             let jobs = Some(JobsResponse { free_bytes, restore_bytes, has_unread, enqueued_end, ..response });
-            respond(
+            show(
                 cx,
                 call,
                 &ConsumeResponse { jobs, definition: Some(definition(group)), ..ConsumeResponse::default() },
@@ -278,7 +284,11 @@ impl JobCalls {
             self.answer(cx, group, batch, taken);
         }
         while let Some(done) = self.uncommitted.pop_front_if(|it| it.batch.is_committed(group)) {
-            self.finish(cx, group, done.call, done.response, done.taken.is_some());
+            if done.shown_bytes.is_some() {
+                show(cx, done.call, &ConsumeResponse { jobs: Some(done.response), ..ConsumeResponse::default() });
+            } else {
+                self.finish(cx, group, done.call, done.response, done.taken.is_some());
+            }
         }
         // An empty response says that no job waits.
         while !group.has_steps_left()
@@ -321,9 +331,25 @@ impl JobCalls {
     }
 
     fn commit(&mut self, cx: &Context<'_>, group: &mut Group, call: CallId, response: JobsResponse) {
-        group.await_batch();
-        let until = cx.now().plus(COMMIT_TIMEOUT);
-        self.uncommitted.push_back(Uncommitted { call, batch: Batch::next_of(group), until, response, taken: None });
+        self.uncommitted.push_back(Uncommitted::of_next_batch(cx, group, call, response));
+    }
+
+    /// Like [`Self::commit`], for a call that only reads jobs.
+    fn show_committed(
+        &mut self,
+        cx: &Context<'_>,
+        group: &mut Group,
+        call: CallId,
+        response: JobsResponse,
+    ) -> Result<(), Refusal> {
+        let bytes = response.encoded_len();
+        let waiting_bytes = || self.uncommitted.iter().filter_map(|it| it.shown_bytes).sum::<usize>();
+        if bytes > SMALL_RESPONSE_BYTES_MAX && waiting_bytes() >= SHOWN_BYTES_MAX {
+            return Err(cx.refusal(ErrorCode::Overloaded, "too many callers read large jobs at once"));
+        }
+        let waiting = Uncommitted::of_next_batch(cx, group, call, response);
+        self.uncommitted.push_back(Uncommitted { shown_bytes: Some(bytes), ..waiting });
+        Ok(())
     }
 
     fn finish(
@@ -351,6 +377,12 @@ impl JobCalls {
 }
 
 impl Uncommitted {
+    fn of_next_batch(cx: &Context<'_>, group: &mut Group, call: CallId, response: JobsResponse) -> Self {
+        group.await_batch();
+        let until = cx.now().plus(COMMIT_TIMEOUT);
+        Self { call, batch: Batch::next_of(group), until, response, taken: None, shown_bytes: None }
+    }
+
     fn abandon(self, cx: &mut Context<'_>, group: &mut Group, refusal: Option<Refusal>) {
         // The retry of a numbered poll gets the same leases, and may have them already.
         let unnumbered = self.taken.filter(|taken| taken.poll.sequence == 0);
@@ -367,6 +399,10 @@ fn call_of(cx: &Context<'_>, poll: Poll) -> CallId {
 
 fn respond(cx: &mut Context<'_>, call: CallId, response: &ConsumeResponse) {
     cx.out.extend([Action::Respond(call, frame::encode(response)), Action::End(call, None)]);
+}
+
+fn show(cx: &mut Context<'_>, call: CallId, response: &ConsumeResponse) {
+    cx.out.extend([Action::Show(call, frame::encode(response)), Action::End(call, None)]);
 }
 
 fn settle(cx: &mut Context<'_>, group: &mut Group, taker: MemberId, lease: Lease, receipt: &Receipt) -> ReceiptResult {

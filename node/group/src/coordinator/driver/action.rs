@@ -31,6 +31,8 @@ pub enum Action {
     Listen(CallId),
     /// Send this framed `ConsumeResponse`. If the call's queue has no room, call `handle_call_full`.
     Respond(CallId, Bytes),
+    /// Send this framed `ConsumeResponse` of a call that only reads jobs. If the node has no memory for it, refuse the call.
+    Show(CallId, Bytes),
     /// Send this framed `ConsumeResponse`, unless the call has unread responses.
     Heartbeat(CallId, Bytes),
     /// End the call after its responses, with an error if there is one.

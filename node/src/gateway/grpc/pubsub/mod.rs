@@ -192,7 +192,7 @@ impl PubSub for Call {
         let request = ValueRequest { key: key.into(), key_partition: key_partition.into() };
         let found = read_value(session, request, false).await.map_err(|refusal| status_of(&refusal))?;
         let mut value = found.ok_or_else(|| Status::not_found(format!("NO_VALUE: {NO_VALUE}")))?;
-        value.payload = session.charged(value.payload).map_err(|refusal| status_of(&refusal))?;
+        value.payload = session.charged_read(value.payload).map_err(|refusal| status_of(&refusal))?;
         Ok(tonic::Response::new(message::of(value)))
     }
 

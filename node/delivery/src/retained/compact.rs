@@ -1,0 +1,81 @@
+//! Moves the values to new memory, so that the allocator can return its nearly empty pages.
+//!
+//! The allocator keeps values of similar size in one page. When the sizes drift and most values expire, a few survivors keep all
+//! pages of their size. Their copies fill few pages, and the others become free.
+//!
+//! **Invariant:** a pass begins only after values of half its size were freed. So its cost follows that of the writes.
+
+use std::sync::Arc;
+
+use broky_proto::id::{Offset, VBucketId};
+
+use super::value::Keyed;
+use super::{FREED_PER_STEP, Location, Retained};
+
+/// Fewer freed bytes are not worth a pass.
+const FREED_BYTES_MIN: usize = 1 << 20;
+/// A step ends when it has copied this much.
+const STEP_BYTES: usize = 256 << 10;
+
+#[derive(Default, Debug)]
+pub(super) struct Compaction {
+    /// The messages of the values that were freed since the latest pass began.
+    freed_bytes: usize,
+    /// The value at which the pass continues. `None` between two passes.
+    next: Option<Location>,
+}
+
+impl Compaction {
+    pub(super) fn note_freed(&mut self, bytes: usize) {
+        self.freed_bytes = self.freed_bytes.saturating_add(bytes);
+    }
+}
+
+impl Retained {
+    /// Takes one step of a pass that moves all values to new memory. Returns false when no pass is due.
+    pub fn compact(&mut self) -> bool {
+        if self.compaction.next.is_none() {
+            if self.compaction.freed_bytes < FREED_BYTES_MIN.max(self.bytes() / 2) {
+                return false;
+            }
+            self.compaction = Compaction { freed_bytes: 0, next: Some(Location::FIRST) };
+        }
+        let mut copied_bytes = 0;
+        for _ in 0..FREED_PER_STEP {
+            let Some(location) = self.compaction.next.take().and_then(|next| self.first_from(next)) else { break };
+            copied_bytes += self.move_value(location);
+            self.compaction.next = Some(Location { offset: Offset(location.offset.0.saturating_add(1)), ..location });
+            if copied_bytes >= STEP_BYTES {
+                break;
+            }
+        }
+        true
+    }
+
+    /// The location of the first value at or after `start`.
+    fn first_from(&self, start: Location) -> Option<Location> {
+        let first_of = |vbucket: VBucketId| {
+            let from = if vbucket == start.vbucket { start.offset } else { Offset::ZERO };
+            self.from(vbucket, from).next().map(|(offset, _)| Location { vbucket, offset })
+        };
+        let vbuckets = self.extents.iter().skip(usize::from(start.vbucket.0));
+        vbuckets.filter(|(_, extent)| extent.values > 0).find_map(|(vbucket, _)| first_of(vbucket))
+    }
+
+    /// Returns the copied bytes.
+    fn move_value(&mut self, location: Location) -> usize {
+        // Jobs and readers keep slices of a value. Its copy would free nothing.
+        if self.from(location.vbucket, location.offset).next().is_some_and(|(_, stored)| !stored.is_unique()) {
+            return 0;
+        }
+        let Some(old) = self.values_mut(location.vbucket).remove(location.offset) else {
+            unreachable!("{location:?} has no value")
+        };
+        let new = Arc::new(old.copied());
+        let bytes = new.stored.len();
+        self.by_key.remove(&Keyed { value: old, location });
+        self.extents.at_mut(location.vbucket).values -= 1;
+        self.insert(location, new);
+        bytes
+    }
+}
