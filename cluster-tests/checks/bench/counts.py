@@ -59,7 +59,7 @@ RECORDED: dict[tuple[str, str, str], tuple[float, ...]] = {
     ("3x1", "alone", "follower"): (12_800, 2, 6.2, 10),
 }
 ALLOCATOR = re.compile(r"mi_((malloc|zalloc|realloc)(_aligned)?|w[mz]alloc_small)")
-TASK = re.compile(r"broky_node::threads::tasks::Tasks::run")
+TASK = re.compile(r"<broky_node::threads::tasks::Tasks>::run")
 CLOCK = re.compile(r"(__)?clock_gettime")
 # A call in a profile: the library, the function, the number of calls, their instructions, and their system calls.
 CALL = re.compile(r"^(?:cob=(.*)\n)?(?:cf[il]=.*\n)?cfn=(.*)\ncalls=(\d+).*\n\S+ (\d+) ?(\d*)", re.MULTILINE)
