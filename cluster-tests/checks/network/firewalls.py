@@ -5,6 +5,7 @@
 A part has a name such as in-leader-3: the rule, the role of its node in the raft group, and the number of nodes.
 
     in      drops the packets to the node's peer port
+    reject  rejects them with an ICMP message, as firewalld does
     out     drops the packets from the node to other peer ports
     large   drops its packets above 600 bytes, as a wrong MTU does
 
@@ -28,9 +29,10 @@ from checks.script import need_tool, new_parser
 WAIT_MAX_SECONDS = 10
 # The rule for each hook of nftables.
 RULES = {
-    "in": {"input": f"tcp dport {PEER_PORT}"},
-    "out": {"output": f"tcp dport {PEER_PORT}"},
-    "large": {"input": "iifname wan meta length > 600", "output": "oifname wan meta length > 600"},
+    "in": {"input": f"tcp dport {PEER_PORT} drop"},
+    "reject": {"input": f"tcp dport {PEER_PORT} reject with icmp type admin-prohibited"},
+    "out": {"output": f"tcp dport {PEER_PORT} drop"},
+    "large": {"input": "iifname wan meta length > 600 drop", "output": "oifname wan meta length > 600 drop"},
 }
 
 
@@ -39,7 +41,7 @@ def nft(net: Lab, host: int, script: str) -> None:
 
 
 def add_rule(net: Lab, host: int, rule: str) -> None:
-    chains = [f"chain {hook} {{ type filter hook {hook} priority 0; {match} drop; }}" for hook, match in RULES[rule].items()]
+    chains = [f"chain {hook} {{ type filter hook {hook} priority 0; {match}; }}" for hook, match in RULES[rule].items()]
     nft(net, host, "\n".join(["table ip check {", *chains, "}"]))
 
 

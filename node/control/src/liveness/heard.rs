@@ -47,7 +47,9 @@ pub(crate) struct Beats {
 
 impl Beats {
     pub(super) fn were_prompt_throughout(self, from: Instant, until: Instant) -> bool {
-        self.prompt_since.is_some_and(|since| since <= from) && self.latest > until
+        // Under a rule that rejects, a call fails before the next heartbeat.
+        let have_continued = self.latest > from && self.latest + timing::HEARTBEAT * 2 > until;
+        self.prompt_since.is_some_and(|since| since <= from) && have_continued
     }
 }
 

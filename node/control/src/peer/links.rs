@@ -185,6 +185,11 @@ impl Peers {
         let answer = ask_over(link.clone(), limit, call).await;
         match &answer {
             Ok(_) => self.links.path(address, how).trust(&link),
+            // A NAT may have dropped only this connection. Two failed echoes are a verdict, so the next one gets a new connection.
+            Err(CallError::Silent(_)) if how == Use::Echo => {
+                self.links.path(address, how).close();
+                self.note_silence(address, how);
+            }
             Err(CallError::Silent(_)) => {
                 self.links.path(address, how).doubt(&link);
                 self.note_silence(address, how);
