@@ -28,7 +28,8 @@ pub(crate) fn block_for_long(world: &mut World, victim: usize, block: Block) -> 
     }
     let others: Vec<usize> = world.production().into_iter().filter(|at| *at != victim).collect();
     let status = world.process(victim).unwrap().status();
-    if status.raft.voters.len() < 3 {
+    let is_running = |name: &String| others.iter().any(|at| world.seats[*at].config.name == *name);
+    if 2 * status.raft.voters.iter().filter(|name| is_running(name)).count() <= status.raft.voters.len() {
         return Ok(());
     }
     let is_leader = status.raft.leader.as_ref() == Some(&world.seats[victim].config.name);
@@ -62,7 +63,7 @@ fn serves_without(world: &World, victim: usize, others: &[usize]) -> bool {
         let map = world.process(*at).unwrap().map();
         map.vbuckets().all(|(id, vbucket)| {
             let has_enough_copies = vbucket.replicas.iter().filter(|node| **node != victim.node).count() >= 2;
-            !has_enough_copies || !vbucket.isr.contains(&victim) && world.is_written(&map, id)
+            !has_enough_copies || vbucket.leader != Some(victim) && world.is_written(&map, id)
         })
     })
 }
@@ -96,11 +97,15 @@ impl World {
     }
 
     /// A leader reports the followers that it does not reach. It offers to resign where it reaches none.
+    /// Each process reports the failed pushes that it forwards.
     fn report_broken_links(&self, process: &Process) {
         let Some(me) = process.me() else { return };
         let is_unreached = |other: &&Process| !self.network.connects(process.machine, other.machine);
         let unreached: Vec<Member> = self.processes().filter(is_unreached).filter_map(Process::me).collect();
         let map = process.map();
+        if map.vbuckets().any(|(_, vbucket)| vbucket.leader.is_some_and(|leader| unreached.contains(&leader))) {
+            process.inside(|control| control.note_failed_call());
+        }
         for (id, vbucket) in map.vbuckets().filter(|(_, vbucket)| vbucket.leader == Some(me)) {
             let missing: Vec<Member> = vbucket.isr.iter().copied().filter(|it| unreached.contains(it)).collect();
             for follower in &missing {
