@@ -73,7 +73,7 @@ fn has_fenced_any(world: &World, seats: &[usize]) -> bool {
 }
 
 impl World {
-    /// Does what the replication links do under a rule.
+    /// Simulates the replication links under a rule.
     pub(crate) fn run_blocked_links(&mut self) {
         if !self.network.has_blocks() {
             return;

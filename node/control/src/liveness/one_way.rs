@@ -136,7 +136,7 @@ async fn call_one(monitor: &Monitor, member: Member, address: &str, before: Echo
         Ok(_) => {
             let mut heard = monitor.evidence.heard();
             heard.note_answer(member);
-            // Without this, a leader that nobody can call would find all others silent, and fence them.
+            // Without this, a leader that no process can call would find all others silent, and fence them.
             heard.note_data(member, begun);
             if fastest.note(begun.elapsed()) { before.and_prompt(begun) } else { Echoes::Slow }
         }
