@@ -16,6 +16,7 @@
 //! - [`majority`] decides how the survivors replace a raft group that has lost its majority.
 //! - [`generation`] decides what a process does when it meets a later or a rival raft group of its cluster.
 //! - [`reach`] decides whether a process is cut off, and must send its clients away.
+//! - [`resignations`] decides when a lead may return to a process that has given it up.
 //! - [`level`] says which features all nodes know.
 //! - [`gossip`] decides when nodes compare their maps.
 //! - [`clock`] is the clock that the nodes share for times to live.
@@ -38,6 +39,7 @@ pub mod map;
 pub mod member;
 pub mod placement;
 pub mod reach;
+pub mod resignations;
 pub mod ring;
 pub mod saved;
 pub mod state;

@@ -7,9 +7,9 @@ use broky_ring::level::Level;
 use rand::RngExt as _;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
-use crate::blocks::block_for_long;
+use crate::blocks::block_at_random;
 use crate::clients::cut_for_long;
-use crate::network::{Block, Cut};
+use crate::network::Cut;
 use crate::operator::{install_elsewhere, name_lost_machines, say_gone};
 use crate::rules::{Outcome, Violation};
 use crate::shape::Joins;
@@ -44,7 +44,7 @@ pub(crate) enum Accident {
     OneWayCut,
     /// A partition of a whole cluster outlasts the patience of its clients.
     LastingCut,
-    /// A rule drops some packets of one node in a whole cluster.
+    /// One or two rules drop some packets of their nodes in a whole cluster.
     LastingBlock,
     /// A majority is lost, and another accident hits during the founding.
     DuringFounding,
@@ -166,8 +166,8 @@ fn strike(world: &mut World, accident: Accident) -> Outcome {
             cut_for_long(world, few, most, cut)?;
         }
         Accident::LastingBlock if recover(world)? => {
-            let block = *[Block::CallsIn, Block::CallsOut, Block::LargePackets].choose(&mut world.rng).unwrap();
-            block_for_long(world, victim, block)?;
+            let count = world.rng.random_range(1..=2);
+            block_at_random(world, count)?;
         }
         Accident::DuringFounding => {
             let lost = if world.rng.random_ratio(1, 4) { &seats } else { most };
@@ -226,7 +226,7 @@ fn recover(world: &mut World) -> Result<bool, Violation> {
     world.until(Duration::from_secs(5), World::is_whole)
 }
 
-fn random_time(world: &mut World, max_ms: u64) -> Duration {
+pub(crate) fn random_time(world: &mut World, max_ms: u64) -> Duration {
     Duration::from_millis(world.rng.random_range(0..=max_ms))
 }
 
@@ -240,7 +240,7 @@ pub(crate) fn lose_machine(world: &mut World, at: usize) {
     world.seats[at].is_retired = true;
 }
 
-fn install_new_node(world: &mut World) -> usize {
+pub(crate) fn install_new_node(world: &mut World) -> usize {
     let at = install_elsewhere(world, &format!("g{}", world.seats.len()));
     world.seats[at].config.expect = None;
     at

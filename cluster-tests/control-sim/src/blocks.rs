@@ -1,69 +1,129 @@
-//! A rule at one node that lets some of its traffic pass. The other nodes must continue without that node.
+//! Rules at one or two nodes that let some of their traffic pass. The other nodes must continue without these nodes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use broky_control::{DataLink, NoAnswer};
 use broky_net::http2::Traffic;
-use broky_proto::id::Member;
+use broky_proto::id::{Epoch, Member, NodeId};
 use broky_ring::command::Command;
 use rand::RngExt as _;
+use rand::seq::IndexedRandom as _;
 
+use crate::accidents::random_time;
 use crate::network::Block;
 use crate::process::Process;
-use crate::rules::{Outcome, Rule, require};
+use crate::rules::{Outcome, Rule, Violation, require};
 use crate::world::World;
 
-/// The other nodes commit again within this time.
-const WAIT_MAX: Duration = Duration::from_secs(10);
+/// Under one rule, the other nodes commit again within this time. Real nodes notice a rule up to 3 s later.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+/// The same from the second of two rules on. A victim can then win an election before it is fenced.
+const WAIT_FOR_TWO_MAX: Duration = Duration::from_secs(10);
+/// No victim may return, and no other node may be fenced, for this long afterwards.
+const WATCH: Duration = Duration::from_secs(10);
+/// The cluster is whole this long after the rules, without an operator.
+const RETURN_MAX: Duration = Duration::from_secs(30);
 /// The voters have settled after this time without an accident.
 const CALM: Duration = Duration::from_secs(3);
 /// Leaders retry their links in the ticks of this first part of each second.
 const RETRY_SHARE_MS: u32 = 64;
+/// A proposal for this many vbuckets is a large packet.
+const MANY_VBUCKETS: usize = 340;
 
-/// Blocks one node of a calm cluster. Each vbucket must get a leader that clients can reach, and no other node may be fenced.
-pub(crate) fn block_for_long(world: &mut World, victim: usize, block: Block) -> Outcome {
+/// Draws `count` rules. Two can hit the same node.
+pub(crate) fn block_at_random(world: &mut World, count: usize) -> Outcome {
+    let seats = world.production();
+    let mut draw = |_| (*seats.choose(&mut world.rng).unwrap(), *Block::ALL.choose(&mut world.rng).unwrap());
+    let rules: Vec<_> = (0..count).map(&mut draw).collect();
+    block_for_long(world, &rules)
+}
+
+/// Runs [`block_in_turn`] with random traffic, and sometimes with a pause between the rules.
+pub(crate) fn block_for_long(world: &mut World, rules: &[(usize, Block)]) -> Outcome {
+    world.has_busy_links = world.rng.random();
+    world.has_large_proposals = world.rng.random();
+    let pause = if rules.len() > 1 && world.rng.random() { random_time(world, 4_000) } else { Duration::ZERO };
+    block_in_turn(world, rules, pause)
+}
+
+/// Blocks some packets of these seats in a calm cluster. While the other nodes have a majority of the voters, each vbucket must
+/// get a leader that clients can reach, and no other node may be fenced. No generation may end.
+pub(crate) fn block_in_turn(world: &mut World, rules: &[(usize, Block)], pause: Duration) -> Outcome {
     if world.until(CALM, |world| !world.is_whole())? {
         return Ok(());
     }
-    let others: Vec<usize> = world.production().into_iter().filter(|at| *at != victim).collect();
-    let status = world.process(victim).unwrap().status();
-    let is_running = |name: &String| others.iter().any(|at| world.seats[*at].config.name == *name);
-    if 2 * status.raft.voters.iter().filter(|name| is_running(name)).count() <= status.raft.voters.len() {
-        return Ok(());
+    let (victims, others): (Vec<usize>, Vec<usize>) =
+        world.production().into_iter().partition(|at| rules.iter().any(|(victim, _)| victim == at));
+    let raft = world.process(victims[0]).unwrap().status().raft;
+    let is_running = |name: &&String| others.iter().any(|at| world.seats[*at].config.name == **name);
+    let has_majority = 2 * raft.voters.iter().filter(is_running).count() > raft.voters.len();
+    let is_leader = victims.iter().any(|at| raft.leader.as_ref() == Some(&world.seats[*at].config.name));
+    let refoundings = world.ledger.refoundings;
+    for (number, (victim, block)) in rules.iter().enumerate() {
+        if number > 0 {
+            world.pass(pause)?;
+        }
+        world.say(&format!("a rule blocks {block:?} at {}", world.seats[*victim].config.name));
+        world.network.block(world.seats[*victim].machine, *block);
     }
-    let is_leader = status.raft.leader.as_ref() == Some(&world.seats[victim].config.name);
-    world.reach(format!("a rule blocks {block:?}, at the raft leader: {is_leader}"));
-    world.say(&format!("a rule blocks {block:?} at {}", world.seats[victim].config.name));
-    world.has_busy_links = world.rng.random();
-    world.network.block(world.seats[victim].machine, block);
-    let has_resumed = world.until(WAIT_MAX, |world| serves_without(world, victim, &others))?;
-    require(has_resumed, Rule::CommitsAgain, || format!("a rule against {block:?} at seat {victim} stops the others"))?;
-    let mut returns = 0;
-    let mut was_alive = true;
-    let has_fenced = world.until(WAIT_MAX, |world| {
-        let is_alive = world.process(others[0]).unwrap().map().is_alive(world.process(victim).unwrap().me().unwrap());
-        returns += usize::from(is_alive && !was_alive);
-        was_alive = is_alive;
-        has_fenced_any(world, &others)
-    })?;
-    require(returns == 0, Rule::CommitsAgain, || format!("seat {victim} returns {returns} times under its rule"))?;
-    require(!has_fenced, Rule::CommitsAgain, || format!("a rule against {block:?} at seat {victim} fences another"))?;
-    let still_serves = world.until(CALM, |world| serves_without(world, victim, &others))?;
-    require(still_serves, Rule::CommitsAgain, || {
-        format!("a rule against {block:?} at seat {victim} stops the others again")
-    })?;
+    if has_majority {
+        let limit = if rules.len() == 1 { WAIT_MAX } else { WAIT_FOR_TWO_MAX };
+        let waited = check_progress(world, &victims, &others, limit)?;
+        world.reach(format!(
+            "rules at {} nodes, at the raft leader: {is_leader}, delay commits for up to {} s",
+            victims.len(),
+            waited.as_secs() + 1
+        ));
+    } else {
+        world.reach("rules leave no majority");
+        world.pass(WATCH)?;
+    }
     world.heal();
-    Ok(())
+    let has_returned = world.until(RETURN_MAX, World::is_whole)?;
+    require(has_returned, Rule::Returns, || format!("the seats {victims:?} do not return after their rules"))?;
+    require(world.ledger.refoundings == refoundings, Rule::CommitsAgain, || {
+        "rules have caused a re-founding".to_owned()
+    })
 }
 
-fn serves_without(world: &World, victim: usize, others: &[usize]) -> bool {
-    let victim = world.process(victim).unwrap().me().unwrap();
+/// Returns the time until the `others` have committed again.
+fn check_progress(
+    world: &mut World,
+    victims: &[usize],
+    others: &[usize],
+    limit: Duration,
+) -> Result<Duration, Violation> {
+    let members: Vec<Member> = victims.iter().map(|at| world.process(*at).unwrap().me().unwrap()).collect();
+    let begun = world.now();
+    let has_resumed = world.until(limit, |world| serves_without(world, &members, others))?;
+    let waited = world.now().saturating_sub(begun);
+    require(has_resumed, Rule::CommitsAgain, || format!("the rules at the seats {victims:?} stop the others"))?;
+    let mut fenced = BTreeSet::new();
+    let mut has_returned = false;
+    let has_fenced = world.until(WATCH, |world| {
+        let map = world.process(others[0]).unwrap().map();
+        has_returned |= fenced.iter().any(|victim| map.is_alive(*victim));
+        fenced.extend(members.iter().filter(|victim| !map.is_alive(**victim)));
+        has_fenced_any(world, others)
+    })?;
+    require(!has_returned, Rule::CommitsAgain, || format!("a seat of {victims:?} returns under its rule"))?;
+    require(!has_fenced, Rule::CommitsAgain, || format!("the rules at the seats {victims:?} fence another"))?;
+    let still_serves = world.until(CALM, |world| serves_without(world, &members, others))?;
+    require(still_serves, Rule::CommitsAgain, || format!("the rules at the seats {victims:?} stop the others again"))?;
+    Ok(waited)
+}
+
+fn serves_without(world: &World, victims: &[Member], others: &[usize]) -> bool {
+    // The map can still list a lost machine as a replica.
+    let running: Vec<NodeId> = others.iter().filter_map(|at| Some(world.process(*at)?.me()?.node)).collect();
+    let is_healthy = |node: &&NodeId| running.contains(node);
     others.iter().all(|at| {
         let map = world.process(*at).unwrap().map();
         map.vbuckets().all(|(id, vbucket)| {
-            let has_enough_copies = vbucket.replicas.iter().filter(|node| **node != victim.node).count() >= 2;
-            !has_enough_copies || vbucket.leader != Some(victim) && world.is_written(&map, id)
+            let has_enough_copies = vbucket.replicas.iter().filter(is_healthy).count() >= 2;
+            !has_enough_copies || vbucket.leader.is_some_and(|it| !victims.contains(&it)) && world.is_written(&map, id)
         })
     })
 }
@@ -92,7 +152,8 @@ impl World {
     fn carry_small_frames(&self, process: &Process) -> Vec<Arc<DataLink>> {
         let map = process.map();
         let is_linked = |member: &Member| map.is_alive(*member) && Some(*member) != process.me();
-        let peers = self.processes().filter_map(Process::me).filter(is_linked);
+        let reached = self.processes().filter(|other| self.network.passes_small(process.machine, other.machine));
+        let peers = reached.filter_map(Process::me).filter(is_linked);
         process.inside(|control| peers.map(|peer| control.dialler().data_links.add(peer, Traffic::new(0))).collect())
     }
 
@@ -110,6 +171,10 @@ impl World {
             let missing: Vec<Member> = vbucket.isr.iter().copied().filter(|it| unreached.contains(it)).collect();
             for follower in &missing {
                 process.inside(|control| control.report_unreachable(*follower, NoAnswer::Silent));
+            }
+            if !missing.is_empty() && self.has_large_proposals {
+                // No leader has this epoch, so only the size of the proposal has an effect.
+                process.propose(Command::Resign { leader: me, vbuckets: vec![(id, Epoch::default()); MANY_VBUCKETS] });
             }
             if !missing.is_empty() && missing.len() + 1 == vbucket.isr.len() {
                 process.propose(Command::Resign { leader: me, vbuckets: vec![(id, vbucket.epoch)] });

@@ -5,17 +5,18 @@ use std::time::Duration;
 use broky_ring::level::Level;
 use broky_ring::member::Copies;
 use rand::RngExt as _;
+use rand::seq::IndexedRandom as _;
 
 use crate::Report;
 use crate::accidents::{
     change_sides, copy_folder, give_false_word, grow_unseen, install_staging, keep_stalling, lose, lose_machine,
     replace_behind_a_cut, restart, restore_old_folder, return_to_copy, stop_all_and_return,
 };
-use crate::blocks::block_for_long;
+use crate::blocks::{block_at_random, block_for_long, block_in_turn};
 use crate::clients::{cut_for_long, dismissing};
 use crate::clocks::WallClocks;
 use crate::network::{Block, Cut};
-use crate::operator::{install_elsewhere, restore, say_gone};
+use crate::operator::{install_elsewhere, resolve_split, restore, say_gone};
 use crate::rules::{Outcome, Rule, require};
 use crate::shape::Shape;
 use crate::world::{Deployment, World};
@@ -35,6 +36,11 @@ pub const ALL: &[Case] = &[
     Case { name: "staging", shape: three, script: |world| install_staging(world, 2) },
     Case { name: "namesakes", shape: three, script: |world| replace_behind_a_cut(world, &[0], &[1, 2]) },
     Case { name: "namesakes-meet", shape: three, script: namesakes_reach_the_majority_at_once },
+    Case {
+        name: "refused-namesake",
+        shape: || Shape { copies: Copies::of(1), ..three() },
+        script: namesake_of_the_only_holder_starts,
+    },
     Case { name: "founder-cut-off", shape: three, script: founder_is_cut_off },
     Case {
         name: "silent-survivor",
@@ -60,6 +66,7 @@ pub const ALL: &[Case] = &[
     },
     Case { name: "first-node", shape: three, script: first_node_restarts_alone },
     Case { name: "false-word", shape: three, script: operator_is_wrong },
+    Case { name: "abandoned-founder", shape: || Shape::plain(5), script: founding_is_due_on_an_abandoned_side },
     Case { name: "saved-side", shape: || Shape { copies: Copies::of(1), ..with_folders() }, script: change_sides },
     Case { name: "late-survivor", shape: || Shape { expect: 2, ..three() }, script: survivor_outsleeps_the_wait },
     Case {
@@ -97,9 +104,35 @@ pub const ALL: &[Case] = &[
     },
     Case { name: "one-way", shape: three, script: node_only_receives_and_then_only_sends },
     Case { name: "leader-unheard", shape: three, script: node_loses_only_the_raft_leader },
-    Case { name: "no-calls-in", shape: three, script: |world| block_leader_and_follower(world, Block::CallsIn) },
-    Case { name: "no-calls-out", shape: three, script: |world| block_leader_and_follower(world, Block::CallsOut) },
-    Case { name: "small-packets", shape: three, script: |world| block_leader_and_follower(world, Block::LargePackets) },
+    Case {
+        name: "no-calls-in",
+        shape: || with_many_vbuckets(3),
+        script: |world| block_leader_and_follower(world, Block::CallsIn),
+    },
+    Case {
+        name: "no-calls-out",
+        shape: || with_many_vbuckets(3),
+        script: |world| block_leader_and_follower(world, Block::CallsOut),
+    },
+    Case {
+        name: "small-packets",
+        shape: || with_many_vbuckets(3),
+        script: |world| block_leader_and_follower(world, Block::LargePackets),
+    },
+    Case {
+        name: "small-tls",
+        shape: || with_many_vbuckets(3),
+        script: |world| block_leader_and_follower(world, Block::LargePacketsOfTls),
+    },
+    Case { name: "two-rules", shape: || with_many_vbuckets(5), script: block_leader_and_follower_at_once },
+    Case { name: "any-two-rules", shape: || with_many_vbuckets(5), script: |world| block_at_random(world, 2) },
+    Case {
+        name: "uncalled-leader",
+        shape: || with_many_vbuckets(5),
+        script: leader_cannot_be_called_beside_a_silent_node,
+    },
+    Case { name: "two-at-one", shape: || with_many_vbuckets(3), script: follower_can_only_send_small_calls },
+    Case { name: "two-at-leader", shape: || with_many_vbuckets(3), script: leader_passes_only_small_calls_of_its_own },
     Case { name: "wrong-clock", shape: with_a_wrong_clock, script: all_restart_several_times },
     Case { name: "late-clock", shape: with_a_wrong_clock, script: third_node_starts_after_the_vote },
     Case { name: "last-machine", shape: with_folders, script: only_the_last_machine_returns },
@@ -132,6 +165,11 @@ fn with_folders() -> Shape {
     Shape { has_folders: true, ..three() }
 }
 
+/// Each node leads a vbucket.
+fn with_many_vbuckets(nodes: usize) -> Shape {
+    Shape { vbuckets: 8, ..Shape::plain(nodes) }
+}
+
 fn quick_to_evict(nodes: usize) -> Shape {
     Shape { dead_after: seconds(1), ..Shape::plain(nodes) }
 }
@@ -142,6 +180,11 @@ fn with_a_wrong_clock() -> Shape {
 
 fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
+}
+
+fn raft_leader(world: &World) -> usize {
+    let name = world.process(0).unwrap().status().raft.leader;
+    world.seats.iter().position(|seat| Some(&seat.config.name) == name.as_ref()).unwrap()
 }
 
 /// A node that does not lead the raft group.
@@ -177,19 +220,46 @@ fn node_only_receives_and_then_only_sends(world: &mut World) -> Outcome {
 
 fn node_loses_only_the_raft_leader(world: &mut World) -> Outcome {
     world.pass(seconds(2))?;
-    let name = world.process(0).unwrap().status().raft.leader;
-    let leader = world.seats.iter().position(|seat| Some(&seat.config.name) == name.as_ref()).unwrap();
+    let leader = raft_leader(world);
     world.cut(&[follower(world)], &[leader], Cut::Drop);
     let has_dismissed = world.until(seconds(8), |world| !dismissing(world).is_empty())?;
     require(!has_dismissed, Rule::MovesClients, || format!("the seats {:?} send their clients away", dismissing(world)))
 }
 
 fn block_leader_and_follower(world: &mut World, block: Block) -> Outcome {
-    let name = world.process(0).unwrap().status().raft.leader;
-    let leader = world.seats.iter().position(|seat| Some(&seat.config.name) == name.as_ref()).unwrap();
-    block_for_long(world, leader, block)?;
+    let leader = raft_leader(world);
+    block_for_long(world, &[(leader, block)])?;
     restore(world)?;
-    block_for_long(world, follower(world), block)
+    block_for_long(world, &[(follower(world), block)])
+}
+
+fn block_leader_and_follower_at_once(world: &mut World) -> Outcome {
+    let leader = raft_leader(world);
+    let rules = [leader, follower(world)].map(|at| (at, *Block::ALL.choose(&mut world.rng).unwrap()));
+    block_for_long(world, &rules)
+}
+
+/// The echoes to the second node time out, and must not delay those to the healthy nodes.
+fn leader_cannot_be_called_beside_a_silent_node(world: &mut World) -> Outcome {
+    block_in_turn(
+        world,
+        &[(raft_leader(world), Block::CallsIn), (follower(world), Block::LargePackets)],
+        Duration::ZERO,
+    )
+}
+
+/// Its large proposals and maps must not delay its heartbeats, which are its only prompt calls.
+fn follower_can_only_send_small_calls(world: &mut World) -> Outcome {
+    world.has_busy_links = true;
+    world.has_large_proposals = true;
+    let victim = follower(world);
+    block_in_turn(world, &[(victim, Block::CallsIn), (victim, Block::LargePackets)], Duration::ZERO)
+}
+
+fn leader_passes_only_small_calls_of_its_own(world: &mut World) -> Outcome {
+    let victim = raft_leader(world);
+    let large = *[Block::LargePackets, Block::LargePacketsOfTls].choose(&mut world.rng).unwrap();
+    block_for_long(world, &[(victim, Block::CallsIn), (victim, large)])
 }
 
 fn raft_leader_keeps_stalling(world: &mut World) -> Outcome {
@@ -233,6 +303,16 @@ fn namesakes_reach_the_majority_at_once(world: &mut World) -> Outcome {
     replace_behind_a_cut(world, &[0], &[1, 2])?;
     restore(world)?;
     require(lineages(world) == before, Rule::KeepsLastCopy, || "namesakes have replaced all copies".to_owned())
+}
+
+fn namesake_of_the_only_holder_starts(world: &mut World) -> Outcome {
+    world.pass(seconds(3))?;
+    let leader = world.process(0).unwrap().map().vbuckets().next().unwrap().1.leader;
+    let holder = world.production().into_iter().find(|at| world.process(*at).unwrap().me() == leader).unwrap();
+    let namesake = install_elsewhere(world, &world.seats[holder].config.name.clone());
+    world.start(namesake)?;
+    restore(world)?;
+    require(world.process(holder).is_some(), Rule::KeepsLastCopy, || "the only holder has ended".to_owned())
 }
 
 fn founder_is_cut_off(world: &mut World) -> Outcome {
@@ -323,6 +403,20 @@ fn operator_is_wrong(world: &mut World) -> Outcome {
     give_false_word(world, &[0], &[1, 2])?;
     world.heal();
     await_split(world)
+}
+
+/// The smaller side of a split awaits a node. The word that this node is gone comes just after the operator has given up that side.
+fn founding_is_due_on_an_abandoned_side(world: &mut World) -> Outcome {
+    world.pass(seconds(3))?;
+    give_false_word(world, &[0, 1], &[2, 3, 4])?;
+    world.heal();
+    await_split(world)?;
+    world.kill(1);
+    let awaits = world.until(seconds(10), |world| world.process(0).unwrap().status().awaited_voters == ["n1"])?;
+    require(awaits && resolve_split(world)?, Rule::OneCluster, || "no split awaits n1".to_owned())?;
+    world.pass(Duration::from_millis(80))?;
+    say_gone(world, 0, "n1");
+    world.pass(seconds(1))
 }
 
 fn survivor_outsleeps_the_wait(world: &mut World) -> Outcome {
@@ -528,6 +622,7 @@ mod tests {
         staging_at_a_reused_address_harms_no_node: "staging",
         reused_names_found_no_second_cluster: "namesakes",
         namesakes_wait_for_the_copies_and_votes_of_the_running_nodes: "namesakes-meet",
+        namesake_of_the_only_holder_needs_another_name: "refused-namesake",
         cluster_returns_when_its_founder_was_cut_off: "founder-cut-off",
         restarted_majority_waits_for_a_silent_survivor: "silent-survivor",
         two_founders_with_one_ancestor_use_different_numbers: "two-founders",
@@ -537,6 +632,7 @@ mod tests {
         directory_that_goes_back_harms_no_leader: "old-folder",
         second_cluster_of_a_first_node_is_a_split: "first-node",
         false_word_leads_to_a_split_that_keeps_the_data: "false-word",
+        abandoned_process_founds_no_further_generation: "abandoned-founder",
         saved_file_of_another_side_inherits_no_place: "saved-side",
         survivor_that_appears_after_the_wait_is_a_split: "late-survivor",
         silence_at_the_former_addresses_of_pods_hides_no_split: "late-pod",
@@ -561,6 +657,12 @@ mod tests {
         others_continue_without_a_node_that_cannot_be_called: "no-calls-in",
         others_continue_without_a_node_that_cannot_call: "no-calls-out",
         others_continue_without_a_node_that_loses_large_packets: "small-packets",
+        others_continue_without_a_node_that_loses_the_handshakes_of_tls: "small-tls",
+        others_continue_under_rules_at_the_raft_leader_and_a_follower: "two-rules",
+        others_continue_under_any_two_rules: "any-two-rules",
+        leader_that_cannot_be_called_fences_no_healthy_node: "uncalled-leader",
+        others_continue_without_a_node_that_can_only_send_small_calls: "two-at-one",
+        leader_that_hears_only_raft_fences_itself: "two-at-leader",
         one_wrong_clock_does_not_measure_a_stop: "wrong-clock",
         late_vote_ends_no_lease: "late-clock",
         last_machine_loads_its_file_after_hours: "last-machine",

@@ -34,7 +34,7 @@ pub(crate) enum Cut {
 }
 
 /// The packets of one machine that a rule drops.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Block {
     /// Those of the connections that other machines dial.
     CallsIn,
@@ -42,6 +42,12 @@ pub(crate) enum Block {
     CallsOut,
     /// Those above [`SMALL_BYTES_MAX`], as with a wrong MTU.
     LargePackets,
+    /// The same with TLS. Its handshakes are large, so no new connection opens.
+    LargePacketsOfTls,
+}
+
+impl Block {
+    pub(crate) const ALL: [Self; 4] = [Self::CallsIn, Self::CallsOut, Self::LargePackets, Self::LargePacketsOfTls];
 }
 
 const SMALL_BYTES_MAX: usize = 600;
@@ -55,7 +61,7 @@ struct State {
     rng: SmallRng,
     delay_max: Duration,
     cuts: BTreeMap<(Machine, Machine), Cut>,
-    blocks: BTreeMap<Machine, Block>,
+    blocks: BTreeSet<(Machine, Block)>,
     /// The latest time at which a cut has reset connections.
     latest_firewall: Option<Duration>,
     without_power: BTreeSet<Machine>,
@@ -109,7 +115,7 @@ impl Network {
             rng: SmallRng::seed_from_u64(seed),
             delay_max,
             cuts: BTreeMap::new(),
-            blocks: BTreeMap::new(),
+            blocks: BTreeSet::new(),
             latest_firewall: None,
             without_power: BTreeSet::new(),
             ports: BTreeMap::new(),
@@ -148,7 +154,7 @@ impl Network {
     }
 
     pub(crate) fn block(&self, machine: Machine, block: Block) {
-        self.state().blocks.insert(machine, block);
+        self.state().blocks.insert((machine, block));
     }
 
     pub(crate) fn has_blocks(&self) -> bool {
@@ -169,6 +175,12 @@ impl Network {
         let state = self.state();
         let is_cut = state.obstacle(one, other).is_some() || state.obstacle(other, one).is_some();
         !is_cut && !state.is_blocked(one, other, usize::MAX)
+    }
+
+    /// Whether small packets pass on an open connection that either machine has dialled.
+    pub(crate) fn passes_small(&self, one: Machine, other: Machine) -> bool {
+        let state = self.state();
+        !state.is_blocked(one, other, 0) || !state.is_blocked(other, one, 0)
     }
 
     pub(crate) fn set_name(&self, name: String, machine: Machine) {
@@ -222,7 +234,9 @@ impl Network {
     fn answer(&self, dial: Dial) {
         let mut state = self.state();
         let obstacle = state.obstacle(dial.from, dial.to).or(state.obstacle(dial.to, dial.from).map(|_| Cut::Drop));
-        if obstacle == Some(Cut::Drop) || state.is_blocked(dial.from, dial.to, 0) {
+        let has_tls = [dial.from, dial.to].iter().any(|it| state.blocks.contains(&(*it, Block::LargePacketsOfTls)));
+        let handshake_bytes = if has_tls { usize::MAX } else { 0 };
+        if obstacle == Some(Cut::Drop) || state.is_blocked(dial.from, dial.to, handshake_bytes) {
             let due = state.now + RETRANSMISSION;
             return state.dials.push(Dial { due, ..dial });
         }
@@ -247,8 +261,9 @@ impl State {
 
     /// Whether a rule drops a packet of this size, in either direction of a connection.
     fn is_blocked(&self, dialler: Machine, listener: Machine, bytes: usize) -> bool {
-        let has = |machine, block| self.blocks.get(&machine) == Some(&block);
-        let limits_size = has(dialler, Block::LargePackets) || has(listener, Block::LargePackets);
+        let has = |machine, block| self.blocks.contains(&(machine, block));
+        let has_limit = |machine| has(machine, Block::LargePackets) || has(machine, Block::LargePacketsOfTls);
+        let limits_size = has_limit(dialler) || has_limit(listener);
         let is_dropped =
             has(dialler, Block::CallsOut) || has(listener, Block::CallsIn) || limits_size && bytes > SMALL_BYTES_MAX;
         is_dropped && dialler != listener

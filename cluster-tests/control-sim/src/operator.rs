@@ -1,11 +1,13 @@
-//! An operator who knows only the status of the running nodes, and which machines are gone for good.
+//! An operator who knows only the status of the running nodes, the last words of ended ones, and which machines are gone for good.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use broky_ring::state::UsedNumbers;
 use rand::seq::IndexedRandom as _;
 
+use crate::accidents::install_new_node;
 use crate::forks::Generation;
 use crate::process::Process;
 use crate::rules::{Outcome, Rule, Violation, require};
@@ -19,13 +21,19 @@ const LOOKS_MAX: usize = 45;
 pub(crate) fn restore(world: &mut World) -> Outcome {
     world.heal();
     for look in 0..LOOKS_MAX {
+        world.ledger.refused_namesakes.clear();
         if world.until(LOOK, World::is_whole)? {
             return check_above_abandoned(world);
         }
         if resolve_split(world)? {
+            // With `--expect`, the given-up nodes can found their own cluster again and again.
+            if look >= LOOKS_MAX / 2 {
+                join_kept_side(world);
+            }
             continue;
         }
         stop_namesakes(world);
+        rename_refused(world)?;
         correct_joins(world)?;
         if look == LOOKS_MAX / 2 {
             introduce_strangers(world)?;
@@ -51,7 +59,7 @@ fn check_above_abandoned(world: &mut World) -> Outcome {
 }
 
 /// Keeps the side that decides and has the most nodes, if a status reports a split. Returns whether one does.
-fn resolve_split(world: &mut World) -> Result<bool, Violation> {
+pub(crate) fn resolve_split(world: &mut World) -> Result<bool, Violation> {
     let reporting = world.production().into_iter().filter_map(|at| Some((at, world.process(at)?.status().split)));
     let reporting: Vec<_> =
         reporting.filter(|(at, sides)| !sides.is_empty() && !world.process(*at).unwrap().is_paused()).collect();
@@ -76,6 +84,14 @@ fn resolve_split(world: &mut World) -> Result<bool, Violation> {
     Ok(true)
 }
 
+/// Puts the addresses of all nodes into `--join`, as the last words of a given-up node ask.
+fn join_kept_side(world: &mut World) {
+    let seats = world.production();
+    let present: Vec<String> = seats.iter().map(|at| world.seats[*at].config.addresses.peer.clone()).collect();
+    seats.into_iter().for_each(|at| world.seats[at].config.join.clone_from(&present));
+    world.reach("the operator joins a given-up side to the kept one");
+}
+
 /// Stops the older of two processes with one name, when a status says that names must differ, or when it is in no cluster.
 /// A dead one does not start again. Nor does one whose cluster cannot learn of the namesake.
 fn stop_namesakes(world: &mut World) {
@@ -86,11 +102,33 @@ fn stop_namesakes(world: &mut World) {
         let mut namesakes = world.production().into_iter().filter(|other| world.seats[*other].config.name == *name);
         let Some(newer) = namesakes.rfind(|other| *other > at) else { continue };
         let is_outside = world.process(at).is_none_or(|process| process.me().is_none());
-        if is_asked || is_outside || are_strangers(world, at, newer) {
+        let is_stranger = !is_outside && are_strangers(world, at, newer);
+        if is_stranger && world.process(at).is_some_and(|it| world.ledger.abandoned_numbers.are_below(&it.map())) {
+            // The kept side of a split has risen, and now yields to a third cluster, which never saw that split.
+            world.ledger.abandoned_numbers = UsedNumbers::default();
+        }
+        if is_asked || is_outside || is_stranger {
             world.kill(at);
             world.seats[at].is_retired = true;
         }
     }
+}
+
+/// Installs a node anew under another name, when the cluster refuses it because its namesake has the only copy of some data.
+fn rename_refused(world: &mut World) -> Outcome {
+    for at in std::mem::take(&mut world.ledger.refused_namesakes) {
+        let is_registered = |at: usize| world.process(at).is_some_and(|process| process.me().is_some());
+        let has_name = |other: &usize| world.seats[*other].config.name == world.seats[at].config.name;
+        let is_taken = world.production().into_iter().filter(has_name).any(is_registered);
+        if is_taken && !is_registered(at) && !world.seats[at].is_retired {
+            world.reach("the operator renames a refused namesake");
+            world.kill(at);
+            world.seats[at].is_retired = true;
+            let renamed = install_new_node(world);
+            world.start(renamed)?;
+        }
+    }
+    Ok(())
 }
 
 /// Whether two processes are in different clusters, and no node of either has an address of the other. No status can report that.

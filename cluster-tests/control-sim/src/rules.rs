@@ -1,6 +1,6 @@
 //! The rules that hold in every run, and the facts by which they are judged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
@@ -74,6 +74,8 @@ pub(crate) struct Ledger {
     pub(crate) abandoned: Vec<String>,
     /// The numbers that their clients have seen.
     pub(crate) abandoned_numbers: UsedNumbers,
+    /// The seats whose processes have ended with the advice to take another name, since the operator's latest look.
+    pub(crate) refused_namesakes: BTreeSet<usize>,
     /// The time of each write.
     times: Vec<Duration>,
     /// The latest write of each lineage, by its first offset. The generation is that of the write's leader.
@@ -185,6 +187,9 @@ impl World {
             if let Some(used) = used {
                 self.ledger.abandoned_numbers = self.ledger.abandoned_numbers.union(used);
             }
+            if matches!(end, End::Refused(reason) if reason.contains("another --name")) {
+                self.ledger.refused_namesakes.insert(at);
+            }
             self.seats[at].config.level = self.seats.iter().map(|seat| seat.config.level).max().unwrap();
             self.kill(at);
             return self.start(at);
@@ -207,7 +212,7 @@ impl World {
     }
 
     /// Whether the operator has given up the process's generation, or has started a release that is too old.
-    /// A refused namesake also starts again, until the operator has stopped the other process.
+    /// A refused namesake also starts again, until the other process has ended, or the operator has renamed it.
     fn is_due_to_restart(&self, at: usize, end: &End) -> bool {
         let level = self.seats[at].config.level;
         match end {

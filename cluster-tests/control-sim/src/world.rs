@@ -55,6 +55,8 @@ pub(crate) struct World {
     pub(crate) ledger: Ledger,
     /// Whether the replication links carry small frames under a rule.
     pub(crate) has_busy_links: bool,
+    /// Whether the proposals under a rule are as large as with the default number of vbuckets.
+    pub(crate) has_large_proposals: bool,
     /// The log lines of the latest step.
     pub(crate) lines: Vec<Line>,
     machines: u16,
@@ -89,6 +91,7 @@ impl World {
             seats: Vec::new(),
             ledger: Ledger::default(),
             has_busy_links: false,
+            has_large_proposals: false,
             lines: Vec::new(),
             machines: 0,
             names: Vec::new(),

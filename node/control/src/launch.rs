@@ -13,7 +13,7 @@ use crate::forming::{self, Forming};
 use crate::gossip::{self, Gossip};
 use crate::host::{BoxFuture, Listener, random};
 use crate::liveness::evidence::Evidence;
-use crate::liveness::{Monitor, detector, elections, heartbeat, one_way, pulse, reach, stalls};
+use crate::liveness::{Monitor, blocked_leader, detector, elections, heartbeat, one_way, pulse, reach, stalls};
 use crate::local_node::{End, LocalNode, Mark};
 use crate::parts::{Control, Parts};
 use crate::peer::{DataConnection, Peers, accept_peers, can_tell_users, links};
@@ -163,6 +163,7 @@ async fn keep_assigning(duties: Arc<Duties>, mut started: mpsc::UnboundedReceive
         group.spawn(steward::keep_in_order(duties.clone(), group.clone()));
         group.spawn(detector::keep_watch(duties.monitor.clone(), group.clone()));
         group.spawn(one_way::keep_testing(duties.monitor.clone(), group.clone()));
+        group.spawn(blocked_leader::keep_testing(duties.monitor.clone(), group.clone()));
         group.spawn(pulse::keep_pulsing(duties.monitor.clone(), group.clone()));
         group.spawn(elections::keep_pacing(duties.monitor.clone(), group.clone()));
     }

@@ -61,6 +61,8 @@ pub(crate) const QUIET_CHECK: Duration = Duration::from_secs(60);
 pub(crate) const SILENCE: Duration = broky_ring::majority::SILENCE;
 /// A node whose data keeps arriving counts as dead only after this time without a heartbeat.
 pub(crate) const SILENCE_WITH_DATA: Duration = Duration::from_secs(20);
+/// The same for a node that has neither called nor answered the raft leader since its election. A rule can hide a new leader.
+pub(crate) const SILENCE_SINCE_ELECTION: Duration = Duration::from_secs(5);
 /// A node that answers promptly counts as dead after this time without a heartbeat.
 pub(crate) const ONE_WAY: Duration = Duration::from_millis(1_500);
 /// A slower call shows that the link may be saturated, or that a process stalls.

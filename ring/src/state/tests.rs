@@ -158,6 +158,7 @@ mod leaving;
 mod losses;
 mod prepare;
 mod refound;
+mod resignations;
 mod safety;
 mod saved;
 

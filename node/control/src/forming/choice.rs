@@ -75,13 +75,16 @@ impl Forming {
 
     /// Ends this process without its control log, if it is in this generation. The answer to the request leaves first.
     pub(crate) fn handle_abandon(self: &Arc<Self>, generation: &[u8]) {
-        if generation_id(generation).is_none_or(|generation| self.node.generation() != Some(generation)) {
-            return;
-        }
+        let Some(generation) = generation_id(generation) else { return };
         let forming = self.clone();
         tokio::spawn(async move {
-            tokio::time::sleep(crate::timing::HEARTBEAT).await;
+            // The lock also covers the wait. Otherwise this process could found or follow a generation that no operator has given
+            // up, and end there with confirmed writes.
             let _changing = forming.groups.changing.lock().await;
+            if forming.node.generation() != Some(generation) {
+                return;
+            }
+            tokio::time::sleep(crate::timing::HEARTBEAT).await;
             forming.groups.delete_all().await;
             forming.node.end(End::Abandoned);
         });

@@ -29,7 +29,7 @@ use crate::peer::DialError;
 use crate::peer::links::CallError;
 use crate::peer::locations::is_name;
 use crate::raft::group::GroupError;
-use crate::raft::types::{GroupId, Machine};
+use crate::raft::types::{GroupId, LogId, Machine};
 use crate::sync::lock;
 use crate::timing;
 
@@ -40,6 +40,7 @@ const ELECTIONS: Duration = Duration::from_secs(20);
 pub(crate) async fn keep_watching(forming: Arc<Forming>) {
     let mut leaderless: Option<Instant> = None;
     let mut searched = Instant::now();
+    let mut last_entry = None;
     while !forming.node.has_ended() {
         let has_departed = forming.node.map().departed().next().is_some();
         tokio::select! {
@@ -49,6 +50,10 @@ pub(crate) async fn keep_watching(forming: Arc<Forming>) {
         }
         if forming.node.generation().is_none() {
             continue;
+        }
+        // Only a raft leader changes the log. A new one does that before it has heard its quorum.
+        if std::mem::replace(&mut last_entry, forming.last_entry()) != last_entry {
+            leaderless = None;
         }
         if forming.groups.has_leader() {
             leaderless = None;
@@ -71,6 +76,7 @@ impl Forming {
     async fn look_around(self: &Arc<Self>, leaderless: Option<Duration>) {
         let is_leaderless = leaderless.is_some();
         let generation = self.node.generation();
+        let last_entry = self.last_entry();
         for (_, node) in self.node.map().nodes() {
             lock(&self.rivals).absentees.remove(&node.addresses.peer);
         }
@@ -88,8 +94,8 @@ impl Forming {
                 self.warn_of_older(&met);
                 continue;
             }
-            // `--join` can spell an address differently than the map.
-            if met.answer.cluster == own.answer.cluster {
+            // `--join` can spell an address differently than the map. A founder that has not registered is still absent.
+            if met.answer.cluster == own.answer.cluster && self.node.node_called(&met.process.name).is_some() {
                 lock(&self.rivals).absentees.remove(&met.address);
             }
             let relation = own.standpoint().zip(met.standpoint());
@@ -113,9 +119,15 @@ impl Forming {
             return;
         }
         self.report_split(&rivals).await;
-        if is_leaderless && self.groups.promised().is_none() && !self.groups.has_leader() {
+        // After a new entry, this process's log would only seem to be newer than those in the answers.
+        let was_led = self.groups.has_leader() || self.last_entry() != last_entry;
+        if is_leaderless && self.groups.promised().is_none() && !was_led {
             self.succeed_if_due(usable, leaderless > Some(self.peers.patience().limit_for_all(ELECTIONS))).await;
         }
+    }
+
+    fn last_entry(&self) -> Option<LogId> {
+        self.groups.joined()?.log.last()
     }
 
     fn meet_around(self: &Arc<Self>, is_leaderless: bool) -> JoinSet<Option<Met>> {

@@ -13,7 +13,7 @@
 //!
 //! The hard case is a leader that is itself paused, starved of CPU or cut off. Then healthy members seem silent. So
 //! when its own loop runs late, the leader restarts the heartbeat timeout of every member. And before it declares a
-//! silent member dead, it asks a quorum whether it still leads.
+//! silent member dead, it must hear most voters, and a quorum must confirm that it still leads.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,6 +27,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::evidence::{NoAnswer, Suspicion};
+use super::one_way::has_majority;
 use crate::ids::pb_member;
 use crate::liveness::Monitor;
 use crate::peer::DialError;
@@ -66,7 +67,12 @@ pub(crate) async fn keep_watch(monitor: Arc<Monitor>, group: Arc<RaftGroup>) {
             // mistake or from before its election. Without heartbeats, it would never be declared alive again.
             if !monitor.is_blocked() {
                 heard.note(me, now);
-                heard.note_answer(me);
+                if !map.is_alive(me) && has_majority(&group, &map, &heard.met_since_fence(me)) {
+                    heard.note_answer(me, now);
+                }
+            }
+            if !was_leader {
+                heard.note_election();
             }
             if was_paused || !was_leader {
                 heard.restart_all(now);
@@ -96,7 +102,13 @@ async fn watch_once(monitor: &Arc<Monitor>, group: &Arc<RaftGroup>, map: &Cluste
         monitor.peers.dialler().data_links.heard().into_iter().for_each(|(member, at)| heard.note_data(member, at));
         heard.silent(map, me, now)
     };
-    let silent = silent_at(now);
+    let mut silent = silent_at(now);
+    // A rule at this node makes the members fall silent one after the other, within less than this time.
+    let hears_most = || has_majority(group, map, &monitor.evidence.heard().met_within(me, timing::SILENCE / 2, now));
+    if !silent.is_empty() && !hears_most() {
+        // A blocked leader has resigned long before this time.
+        silent = now.checked_sub(timing::SILENCE_WITH_DATA).map(silent_at).unwrap_or_default();
+    }
     if !silent.is_empty() && still_leads(group).await {
         // Look for silent members again: during the quorum check, a heartbeat may have arrived.
         let still = silent_at(Instant::now());
@@ -123,7 +135,7 @@ async fn watch_once(monitor: &Arc<Monitor>, group: &Arc<RaftGroup>, map: &Cluste
 }
 
 /// Whether a quorum confirms that this process is still the raft leader.
-async fn still_leads(group: &RaftGroup) -> bool {
+pub(super) async fn still_leads(group: &RaftGroup) -> bool {
     let limit = group.patience.limit_for_all(timing::CALL);
     matches!(tokio::time::timeout(limit, group.raft.ensure_linearizable()).await, Ok(Ok(_)))
 }
@@ -210,7 +222,7 @@ pub(crate) async fn second_opinions(
     member: Member,
     address: &str,
     others: Vec<(Member, String)>,
-    agreeing: &[pb::Reach],
+    agreeing: &'static [pb::Reach],
     enough: usize,
 ) -> usize {
     let mut asking = JoinSet::new();
@@ -219,14 +231,20 @@ pub(crate) async fn second_opinions(
         let request = pb::ProbeRequest { member: Some(pb_member(member)), address: address.to_owned() };
         asking.spawn(async move {
             let call = |mut client: crate::peer::Client| async move { client.probe(request).await };
-            monitor.peers.ask(&other, timing::PROBE * 2, call).await.ok().map(|response| response.reach())
+            let answer = monitor.peers.ask(&other, timing::PROBE * 2, call).await;
+            answer.is_ok_and(|response| agreeing.contains(&response.reach()))
         });
     }
+    count_agreeing(asking, enough).await
+}
+
+/// The number of calls that return true, up to `enough`.
+pub(super) async fn count_agreeing(mut asking: JoinSet<bool>, enough: usize) -> usize {
     let mut count = 0;
     while count < enough
         && let Some(answer) = asking.join_next().await
     {
-        count += usize::from(matches!(answer, Ok(Some(reach)) if agreeing.contains(&reach)));
+        count += usize::from(matches!(answer, Ok(true)));
     }
     // The other calls continue, because a time-out starts the measurement of a slow peer.
     asking.detach_all();

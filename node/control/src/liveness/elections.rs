@@ -29,6 +29,8 @@ const STABLE: Duration = Duration::from_secs(20);
 const VOTERS_TO_SPARE_ONE: usize = 5;
 /// After this time without a leader, more voters may be dead. Elections then wait for a process that is set aside.
 const SPARING_MAX: Duration = Duration::from_secs(6);
+/// A voter that loses large packets waits this long before an election. By then, a healthy leader has taken its vote.
+const BLOCKED_WAIT: Duration = Duration::from_secs(12);
 
 /// Decides again and again whether raft may begin an election by its own timeout. Never returns.
 pub(crate) async fn keep_pacing(monitor: Arc<Monitor>, group: Arc<RaftGroup>) {
@@ -56,7 +58,10 @@ pub(crate) async fn keep_pacing(monitor: Arc<Monitor>, group: Arc<RaftGroup>) {
         let extra = group.election_limit(Duration::ZERO);
         let limit = (timing::RAFT_ELECTION_MIN + extra) * terms * if is_outrun { OUTRUN_FACTOR } else { 1 };
         let waited = group.leaderless().map_or(voted.elapsed(), |silence| silence.min(voted.elapsed()));
-        group.raft.runtime_config().elect(extra.is_zero() || waited > limit);
+        // A voter that loses large packets misses appends, and its higher term would unseat a healthy leader. When the rule is at
+        // the leader instead, `blocked_leader` begins the election.
+        let may_be_blocked = monitor.loses_large_echoes.load(Ordering::Relaxed) && waited < BLOCKED_WAIT;
+        group.raft.runtime_config().elect(!may_be_blocked && (extra.is_zero() || waited > limit));
         // The outdated rival may find no peer slow. It would then raise its term again during each wait of this voter.
         let lacks_only_term = group.lacks_only_term.swap(false, Ordering::Relaxed);
         if lacks_only_term && !is_outrun && !vote.is_committed() && !extra.is_zero() {

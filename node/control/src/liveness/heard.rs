@@ -1,7 +1,7 @@
 //! The heartbeats that the raft leader has received. They show which members of the cluster are silent, which have
 //! returned, and which are dead for so long that their replicas must be rebuilt.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use broky_proto::id::Member;
@@ -28,8 +28,10 @@ struct Life {
     data: Option<Instant>,
     /// How many heartbeats the member has sent since it was fenced, that is, declared dead.
     beats: u32,
-    /// Whether the member has answered an echo since then.
-    has_answered: bool,
+    /// When the member last answered an echo. `None` until its first answer after a fence.
+    answered: Option<Instant>,
+    /// Set from this process's election until the member's first heartbeat or answer.
+    is_unmet: bool,
     /// When this process saw that the member was fenced. `None` while the member counts as alive.
     fenced: Option<Instant>,
     /// The feature level of the member. `None` until a heartbeat reports it.
@@ -64,10 +66,17 @@ impl Life {
             prompt_since: None,
             data: None,
             beats: 0,
-            has_answered: false,
+            answered: None,
+            is_unmet: false,
             fenced: None,
             level: None,
         }
+    }
+
+    fn is_silent(&self, now: Instant) -> bool {
+        let has_data = self.data.is_some_and(|at| now.duration_since(at) <= timing::SILENCE);
+        let with_data = if self.is_unmet { timing::SILENCE_SINCE_ELECTION } else { timing::SILENCE_WITH_DATA };
+        now.duration_since(self.heard) > if has_data { with_data } else { timing::SILENCE }
     }
 }
 
@@ -76,6 +85,7 @@ impl Heard {
         let life = self.0.entry(member).or_insert(Life::new(now));
         life.heard = now;
         life.beat = Some(now);
+        life.is_unmet = false;
         life.beats = life.beats.saturating_add(1);
     }
 
@@ -87,8 +97,16 @@ impl Heard {
     }
 
     /// Records that a call of this process has reached the member.
-    pub(crate) fn note_answer(&mut self, member: Member) {
-        self.0.entry(member).and_modify(|life| life.has_answered = true);
+    pub(crate) fn note_answer(&mut self, member: Member, now: Instant) {
+        if let Some(life) = self.0.get_mut(&member) {
+            life.answered = Some(now);
+            life.is_unmet = false;
+        }
+    }
+
+    /// Records that this process has become the raft leader.
+    pub(crate) fn note_election(&mut self) {
+        self.0.values_mut().for_each(|life| life.is_unmet = true);
     }
 
     pub(crate) fn beats(&self, member: Member) -> Option<Beats> {
@@ -142,7 +160,7 @@ impl Heard {
                 Liveness::Fenced | Liveness::Evicted if life.fenced.is_none() => {
                     life.fenced = Some(now);
                     life.beats = 0;
-                    life.has_answered = false;
+                    life.answered = None;
                 }
                 Liveness::Fenced | Liveness::Evicted | Liveness::Left => {}
             }
@@ -151,26 +169,46 @@ impl Heard {
 
     /// Members that are alive according to the map, but have been silent for too long.
     pub(crate) fn silent(&self, map: &ClusterMap, me: Member, now: Instant) -> Vec<Member> {
-        let is_silent = |life: &Life| {
-            let has_data = life.data.is_some_and(|at| now.duration_since(at) <= timing::SILENCE);
-            now.duration_since(life.heard) > if has_data { timing::SILENCE_WITH_DATA } else { timing::SILENCE }
-        };
-        let silent = self.0.iter().filter(|(member, life)| **member != me && map.is_alive(**member) && is_silent(life));
-        silent.map(|(member, _)| *member).collect()
+        self.living_others(map, me).filter(|(_, life)| life.is_silent(now)).map(|(member, _)| member).collect()
     }
 
-    /// Fenced members that have just sent a heartbeat.
-    pub(crate) fn returning(&self, now: Instant) -> Vec<Member> {
+    /// `me`, and the members that have called it or have answered its echo within `time`. Their data does not count.
+    pub(crate) fn met_within(&self, me: Member, time: Duration, now: Instant) -> BTreeSet<Member> {
+        let has_met = |life: &Life| now.duration_since(life.heard.max(life.answered.unwrap_or(life.heard))) <= time;
+        self.0.iter().filter(|(member, life)| **member == me || has_met(life)).map(|(member, _)| *member).collect()
+    }
+
+    /// The living members that have lately neither called this process nor answered it.
+    pub(crate) fn unmet(&self, map: &ClusterMap, me: Member, now: Instant) -> BTreeSet<Member> {
+        let met = self.met_within(me, timing::SILENCE, now);
+        self.living_others(map, me).map(|(member, _)| member).filter(|member| !met.contains(member)).collect()
+    }
+
+    fn living_others(&self, map: &ClusterMap, me: Member) -> impl Iterator<Item = (Member, &Life)> {
+        self.0
+            .iter()
+            .map(|(member, life)| (*member, life))
+            .filter(move |(member, _)| *member != me && map.is_alive(*member))
+    }
+
+    /// Whether the member is fenced, and has just sent a heartbeat.
+    pub(crate) fn is_returning(&self, member: Member, now: Instant) -> bool {
         let is_recent = |beat| now.duration_since(beat) < timing::SILENCE;
-        let returning = self.0.iter().filter(|(_, life)| life.fenced.is_some() && life.beat.is_some_and(is_recent));
-        returning.map(|(member, _)| *member).collect()
+        self.0.get(&member).is_some_and(|life| life.fenced.is_some() && life.beat.is_some_and(is_recent))
+    }
+
+    /// The fenced raft leader `me`, and the members that have called it and have answered it since its fence.
+    pub(crate) fn met_since_fence(&self, me: Member) -> BTreeSet<Member> {
+        let fenced = self.0.get(&me).and_then(|life| life.fenced);
+        let has_met = |life: &Life| life.beat > fenced && life.answered > fenced;
+        self.0.iter().filter(|(member, life)| **member == me || has_met(life)).map(|(member, _)| *member).collect()
     }
 
     /// Members that were fenced (declared dead), but answer and send heartbeats again.
     pub(crate) fn returned(&self, now: Instant) -> Vec<Member> {
         let is_back = |life: &Life| {
             life.fenced.is_some()
-                && life.has_answered
+                && life.answered.is_some()
                 && life.beats >= BEATS_TO_RETURN
                 && now.duration_since(life.heard) < timing::HEARTBEAT * 2
         };
@@ -217,16 +255,29 @@ mod tests {
         heard.note(member(1), start);
         heard.0.get_mut(&member(1)).unwrap().fenced = Some(start);
         heard.0.get_mut(&member(1)).unwrap().beats = 0;
-        heard.note_answer(member(1));
+        heard.note_answer(member(1), start);
         assert!(heard.returned(start).is_empty());
         heard.note(member(1), start + timing::HEARTBEAT);
         assert!(heard.returned(start + timing::HEARTBEAT).is_empty());
         heard.note(member(1), start + timing::HEARTBEAT * 2);
-        heard.0.get_mut(&member(1)).unwrap().has_answered = false;
+        heard.0.get_mut(&member(1)).unwrap().answered = None;
         assert!(heard.returned(start + timing::HEARTBEAT * 2).is_empty());
-        heard.note_answer(member(1));
+        heard.note_answer(member(1), start);
         assert_eq!(heard.returned(start + timing::HEARTBEAT * 2), [member(1)]);
         assert!(heard.returned(start + timing::HEARTBEAT * 5).is_empty());
+    }
+
+    #[tokio::test]
+    async fn fenced_leader_counts_only_later_calls_in_both_directions() {
+        let mut heard = Heard::default();
+        let before = Instant::now();
+        let after = before + timing::SILENCE;
+        for (node, beat, answer) in [(1, before, before), (2, after, before), (3, before, after), (4, after, after)] {
+            heard.note(member(node), beat);
+            heard.note_answer(member(node), answer);
+        }
+        heard.0.get_mut(&member(1)).unwrap().fenced = Some(before + timing::HEARTBEAT);
+        assert_eq!(heard.met_since_fence(member(1)), [member(1), member(4)].into());
     }
 
     #[tokio::test]
@@ -268,6 +319,21 @@ mod tests {
             !heard.silent(cluster.map(), cluster.member("me"), begun + Duration::from_secs(now)).is_empty()
         };
         assert_eq!([(5, 5), (3, 5), (25, 25)].map(is_silent), [false, true, true]);
+    }
+
+    #[tokio::test]
+    async fn data_counts_for_less_time_until_a_new_leader_has_met_the_member() {
+        let cluster = Cluster::new(Copies::DEFAULT, &["me", "hidden"]);
+        let hidden = cluster.member("hidden");
+        let elected = Instant::now();
+        let now = elected + timing::SILENCE_SINCE_ELECTION + timing::SILENCE;
+        let mut heard = Heard::default();
+        heard.follow(cluster.map(), elected);
+        heard.note_election();
+        heard.note_data(hidden, now);
+        assert_eq!(heard.silent(cluster.map(), cluster.member("me"), now), [hidden]);
+        heard.note_answer(hidden, now);
+        assert!(heard.silent(cluster.map(), cluster.member("me"), now).is_empty());
     }
 
     #[tokio::test]

@@ -17,6 +17,7 @@ use std::sync::atomic::Ordering;
 
 use broky_proto::id::{MapVersion, Member};
 use broky_proto::peer_v1 as pb;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::detector::second_opinions;
@@ -24,9 +25,9 @@ use super::evidence::NoAnswer;
 use crate::ids::pb_member;
 use crate::liveness::Monitor;
 use crate::liveness::one_way::Fastest;
-use crate::peer::links::CallError;
+use crate::peer::links::{CallError, Use};
 use crate::raft::group::RaftGroup;
-use crate::raft::types::{Peer, RaftId};
+use crate::raft::types::{Peer, RaftId, Vote};
 use crate::sync::lock;
 use crate::timing;
 
@@ -48,6 +49,7 @@ struct Seen {
 pub(crate) async fn keep_beating(monitor: Arc<Monitor>) {
     let mut seen: Option<Seen> = None;
     let mut last = Instant::now();
+    let mut pulls = JoinSet::new();
     while !monitor.node.has_ended() {
         let mut link = match (&seen, monitor.groups.joined().and_then(|group| group.leader())) {
             // Watch the connection to the leader, so that the wait below ends when it breaks. If none is open, do not
@@ -76,7 +78,12 @@ pub(crate) async fn keep_beating(monitor: Arc<Monitor>) {
             leader.answered = last;
         }
         match beat(&monitor, &group, me, &peer).await {
-            Ok(()) => {
+            Ok(needs_map) => {
+                pulls.try_join_next();
+                // A wrong MTU can block a map, and the next heartbeat must not wait for that.
+                if needs_map && pulls.is_empty() {
+                    pulls.spawn(pull_map(monitor.clone(), peer.address));
+                }
                 monitor.was_prompt.store(leader.fastest.note(last.elapsed()), Ordering::Relaxed);
                 (leader.answered, leader.is_known_gone) = (Instant::now(), false);
                 monitor.evidence.forget_lost_leader();
@@ -101,7 +108,13 @@ pub(crate) async fn keep_beating(monitor: Arc<Monitor>) {
     }
 }
 
-/// Sends one heartbeat to the raft leader and handles the answer.
+async fn pull_map(monitor: Arc<Monitor>, address: String) {
+    if let Err(error) = monitor.gossip.pull_map(&address).await {
+        tracing::debug!(%error, "the map could not be pulled from the raft leader");
+    }
+}
+
+/// Sends one heartbeat to the raft leader. Returns whether this process needs the leader's map.
 ///
 /// If the leader's port refuses connections, or a newer process answers there, the leader is dead. `DialError::is_gone`
 /// is then true for the returned error.
@@ -110,7 +123,7 @@ pub(crate) async fn beat(
     group: &RaftGroup,
     me: Member,
     leader: &Peer,
-) -> Result<(), CallError> {
+) -> Result<bool, CallError> {
     let MapVersion(map_version) = monitor.node.map().version();
     let request = pb::HeartbeatRequest {
         me: Some(pb_member(me)),
@@ -124,7 +137,11 @@ pub(crate) async fn beat(
     };
     let call = |mut client: crate::peer::Client| async move { client.heartbeat(request).await };
     lock(&monitor.unanswered).get_or_insert_with(Instant::now);
-    let answer = monitor.peers.ask(&leader.address, timing::HEARTBEAT, call).await;
+    let answer = monitor.peers.ask_for(Use::Small, &leader.address, timing::HEARTBEAT, call).await;
+    if matches!(answer, Err(CallError::Silent(_))) {
+        // Proposals will need the same detour.
+        monitor.peers.note_silence(&leader.address, Use::Other);
+    }
     let response = answer.inspect_err(|_| monitor.groups.quiet.note_failed_call())?;
     *lock(&monitor.unanswered) = None;
     if response.standing() == pb::Standing::NotLeader
@@ -143,12 +160,7 @@ pub(crate) async fn beat(
     //   reach it.
     // - The leader reports that this node was removed, or that a newer process has taken its name. This process shuts
     //   down when it sees that in a map, but raft no longer sends it any.
-    if (response.map_version > map_version || !may_stay)
-        && let Err(error) = monitor.gossip.pull_map(&leader.address).await
-    {
-        tracing::debug!(%error, "the map could not be pulled from the raft leader");
-    }
-    Ok(())
+    Ok(response.map_version > map_version || !may_stay)
 }
 
 /// Begins elections to replace the raft leader `old`, if a majority of the voters confirms that `old` is gone or
@@ -175,6 +187,12 @@ async fn replace_leader(
     if how == NoAnswer::Silent {
         monitor.evidence.note_lost_leader(member, since);
     }
+    elect_successor(monitor, group, old, vote).await;
+}
+
+/// Begins elections in this voter's turn, unless another member has replaced the raft leader `old`, whose vote is `vote`.
+pub(super) async fn elect_successor(monitor: &Monitor, group: &RaftGroup, old: RaftId, vote: Vote) {
+    let voters = group.voters();
     let rank = voters.iter().filter(|id| **id != old && **id < group.raft_id).count();
     let rank = u32::try_from(rank).unwrap_or_default();
     let others = u32::try_from(voters.len()).unwrap_or(1);
@@ -209,6 +227,6 @@ async fn is_agreed(
     let is_aside = monitor.node.me().is_some_and(|me| monitor.node.map().aside() == Some(me));
     let needed = voters.len() / 2;
     let enough = needed + usize::from(is_aside);
-    let agreeing = [pb::Reach::Refused, pb::Reach::Silent];
-    second_opinions(monitor, member, &leader.address, others.collect(), &agreeing, enough).await == needed
+    let agreeing = &[pb::Reach::Refused, pb::Reach::Silent];
+    second_opinions(monitor, member, &leader.address, others.collect(), agreeing, enough).await == needed
 }

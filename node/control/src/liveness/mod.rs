@@ -1,5 +1,6 @@
 //! Liveness: heartbeats, and the decision that a process is dead or keeps stalling.
 
+pub(crate) mod blocked_leader;
 pub(crate) mod detector;
 pub(crate) mod elections;
 pub(crate) mod evidence;
@@ -8,7 +9,9 @@ pub(crate) mod heartbeat;
 pub(crate) mod one_way;
 pub(crate) mod pulse;
 pub(crate) mod reach;
+pub(crate) mod resignation;
 pub(crate) mod stalls;
+mod unheard;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -19,6 +22,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::evidence::Evidence;
+use self::one_way::Tests;
 use self::stalls::Stalls;
 use crate::config::ControlConfig;
 use crate::gossip::Gossip;
@@ -42,10 +46,11 @@ pub(crate) struct Monitor {
     unanswered: Mutex<Option<Instant>>,
     /// Whether the latest heartbeat of this process had a [prompt](one_way::Fastest) answer.
     was_prompt: AtomicBool,
-    /// Whether an echo of this raft leader is under way or has failed. Quiet mode would end the test.
-    is_testing: AtomicBool,
+    tests: Tests,
     /// See [`Self::is_blocked`].
     is_blocked: AtomicBool,
+    /// Whether only the empty echoes of this voter reach the raft leader.
+    loses_large_echoes: AtomicBool,
 }
 
 impl Monitor {
@@ -68,8 +73,9 @@ impl Monitor {
             cut_off: watch::Sender::default(),
             unanswered: Mutex::default(),
             was_prompt: AtomicBool::new(false),
-            is_testing: AtomicBool::new(false),
+            tests: Tests::default(),
             is_blocked: AtomicBool::new(false),
+            loses_large_echoes: AtomicBool::new(false),
         }
     }
 

@@ -28,8 +28,11 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 pub(crate) enum Use {
     /// Raft's requests. No other request delays them.
     Raft,
-    /// The raft leader's echoes. One that is too large for the link blocks its connection.
+    /// Large echoes. One that is too large for the link blocks its connection.
     Echo,
+    /// Heartbeats, empty echoes, and requests for an election. They pass a wrong MTU, because no large call blocks their
+    /// connection. A new connection would not do, because a handshake of TLS has large packets.
+    Small,
     /// All other requests of the control plane.
     Other,
 }

@@ -85,14 +85,14 @@ impl Peers {
         self.locations().forget_unknown(known);
     }
 
-    /// Reports the end of the open connection to `address`, if there is one.
+    /// Reports the end of the open connection for heartbeats to `address`, if there is one.
     pub(crate) fn ending(&self, address: &str) -> Option<Ending> {
-        self.links.path(address, Use::Other).link().map(|link| link.ending())
+        self.links.path(address, Use::Small).link().map(|link| link.ending())
     }
 
     /// Whether this process reaches `address` through a third node.
     pub(crate) fn has_detour(&self, address: &str) -> bool {
-        self.links.path(address, Use::Other).has_detour()
+        [Use::Other, Use::Small].into_iter().any(|how| self.links.path(address, how).has_detour())
     }
 
     /// Waits until a silent peer was reached through a third node.

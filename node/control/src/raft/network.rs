@@ -19,6 +19,7 @@ use thiserror::Error;
 
 use super::groups::Groups;
 use super::types::{GroupId, Peer, RaftId, TypeConfig, Vote};
+use crate::ids::pb_member;
 use crate::peer::DialError;
 use crate::peer::links::{CallError, Use};
 use crate::timing;
@@ -52,6 +53,8 @@ enum Failure {
     Malformed,
     #[error("the member lacks entries that it has confirmed")]
     Reverted,
+    #[error("the member is a candidate that cannot call")]
+    MuteCandidate,
 }
 
 impl Failure {
@@ -59,7 +62,11 @@ impl Failure {
     fn is_lasting(&self) -> bool {
         match self {
             Self::Call(CallError::Status(_) | CallError::Silent(_) | CallError::Dial(DialError::Silent(_))) => false,
-            Self::Call(CallError::Dial(_)) | Self::Refused(_) | Self::Malformed | Self::Reverted => true,
+            Self::Call(CallError::Dial(_))
+            | Self::Refused(_)
+            | Self::Malformed
+            | Self::Reverted
+            | Self::MuteCandidate => true,
         }
     }
 }
@@ -103,6 +110,16 @@ impl Route {
             pb::RaftRefusal::None => postcard::from_bytes(&response.payload).map_err(|_| Failure::Malformed),
             refusal => Err(Failure::Refused(refusal)),
         }
+    }
+
+    /// Whether the member reports that it cannot dial this process.
+    async fn cannot_call(&self) -> bool {
+        let Some((me, address)) = self.groups.node.node_called(&self.groups.config.name) else { return false };
+        let request = pb::ProbeRequest { member: Some(pb_member(me)), address };
+        let call = |mut client: crate::peer::Client| async move { client.probe(request).await };
+        let answer =
+            self.groups.peers.ask(&self.groups.address_of(self.group, &self.peer), timing::PROBE * 2, call).await;
+        answer.is_ok_and(|response| response.reach() == pb::Reach::Silent)
     }
 
     /// Whether this process leads the raft group and reaches a majority of the voters.
@@ -149,6 +166,15 @@ impl RaftNetwork<TypeConfig> for Route {
                 );
             }
             sent = Err(Failure::Reverted);
+        }
+        // A voter that cannot call raises its term again and again, and would unseat each new leader. Dropping its answer is as
+        // safe as a lost packet.
+        if let Ok(AppendEntriesResponse::HigherVote(vote)) = &sent
+            && !vote.is_committed()
+            && vote.leader_id.voted_for() == Some(self.to)
+            && self.cannot_call().await
+        {
+            sent = Err(Failure::MuteCandidate);
         }
         sent.map_err(|failure| rpc_error(&failure))
     }

@@ -48,7 +48,14 @@ impl Groups {
         let request = postcard::to_vec(&request).map_err(|_| ProposeError::NoLeader)?;
         let request = pb::ProposeRequest { group: group.id.0.to_vec().into(), request: request.into() };
         let call = |mut client: crate::peer::Client| async move { client.propose(request).await };
-        let answer = self.peers.ask(&leader.address, timing::COMMIT + timing::CALL, call).await;
+        let mut asking = std::pin::pin!(self.peers.ask(&leader.address, timing::COMMIT + timing::CALL, call));
+        let answer = if let Ok(answer) = tokio::time::timeout(timing::PROMPT, &mut asking).await {
+            answer
+        } else {
+            // Commits may be waiting for this proposal, so the echoes must begin before it times out.
+            self.quiet.note_failed_call();
+            asking.await
+        };
         match answer.inspect_err(|_| self.quiet.note_failed_call()) {
             Ok(response) => match response.proposal() {
                 pb::Proposal::Applied => postcard::from_bytes(&response.answer).map_err(|_| ProposeError::Unknown),

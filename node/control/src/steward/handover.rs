@@ -13,16 +13,16 @@ use std::time::Duration;
 
 use broky_proto::peer_v1 as pb;
 use openraft::LogIdOptionExt as _;
-use tokio::task::JoinSet;
 
 use super::Duties;
+use crate::liveness::resignation::ask_for_election;
 use crate::raft::group::RaftGroup;
 use crate::raft::types::{Metrics, RaftId};
 use crate::timing;
 
 /// The pause between two elections that the chosen successor starts during a handover.
 const PERIOD: Duration = Duration::from_millis(100);
-/// The chosen successor starts at most this many elections per request. If all fail, the old leader asks again.
+/// The chosen successor starts at most this many elections per request. If all fail, raft begins further ones by its own timeout.
 const ELECTIONS_MAX: u32 = 10;
 
 impl Duties {
@@ -35,22 +35,7 @@ impl Duties {
             return tokio::time::sleep(timing::RETRY).await;
         };
         tracing::info!("this node is being drained, set aside or blocked: another one is to lead the raft group");
-        let membership = metrics.membership_config.membership();
-        let mut asking = JoinSet::new();
-        for peer in membership.voter_ids().filter(|id| *id != group.raft_id).filter_map(|id| membership.get_node(&id)) {
-            let request = pb::SucceedRequest {
-                group: group.id.0.to_vec().into(),
-                leader: group.raft_id.0,
-                successor: successor.0,
-            };
-            let (duties, address) = (self.clone(), peer.address.clone());
-            asking.spawn(async move {
-                let call = |mut client: crate::peer::Client| async move { client.succeed(request).await };
-                // Ignore an error, because the handover can succeed without this voter.
-                let _ = duties.peers.ask(&address, timing::CALL, call).await;
-            });
-        }
-        asking.join_all().await;
+        ask_for_election(&self.peers, group, successor).await;
         group.wait_for_successor(metrics.vote, PERIOD * ELECTIONS_MAX).await;
     }
 
@@ -59,8 +44,10 @@ impl Duties {
     pub(crate) fn succeed(&self, request: &pb::SucceedRequest) {
         let (old, successor) = (RaftId(request.leader), RaftId(request.successor));
         let Some(group) = self.groups.joined().filter(|group| group.id.0 == *request.group) else { return };
-        if group.leader().is_none_or(|(leader, _)| leader == old) {
-            let (vote, count) = (group.metrics().vote, if group.raft_id == successor { ELECTIONS_MAX } else { 1 });
+        let vote = group.metrics().vote;
+        // A blocked leader may not learn of the election. Its further requests would unseat the winner.
+        if vote.leader_id.voted_for() == Some(old) {
+            let count = if group.raft_id == successor { ELECTIONS_MAX } else { 1 };
             tokio::spawn(async move { group.campaign(vote, count, PERIOD).await });
         }
     }

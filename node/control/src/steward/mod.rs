@@ -5,7 +5,7 @@
 //! The steward is level-triggered: each round compares the current state with the desired one, and takes one step. So a
 //! lost step, or the unfinished work of an earlier leader, does no harm.
 
-pub(crate) mod handover;
+mod handover;
 pub(crate) mod stopping;
 pub(crate) mod voters;
 mod zones;
@@ -14,9 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use broky_proto::id::{Epoch, MapVersion, NodeId, VBucketId};
+use broky_proto::time::Timestamp;
 use broky_ring::command::{Command, Effect, Outcome};
 use broky_ring::lineage::first_lineage;
 use broky_ring::map::VBucket;
+use broky_ring::resignations::Resignations;
 use broky_ring::state::MoveLimits;
 use openraft::{ChangeMembers, LogIdOptionExt as _};
 use tokio::time::Instant;
@@ -87,6 +89,9 @@ struct Steward {
     epochs: BTreeMap<VBucketId, (Epoch, Option<Instant>)>,
     /// When the steward last saw each living node with a replica outside the ISR.
     behind: BTreeMap<NodeId, Instant>,
+    resignations: Resignations,
+    /// The times of `resignations` count from this moment.
+    begun: Instant,
 }
 
 /// The facts on which the moves depend.
@@ -117,6 +122,8 @@ impl Steward {
             settled: None,
             epochs: BTreeMap::new(),
             behind: BTreeMap::new(),
+            resignations: Resignations::default(),
+            begun: Instant::now(),
         }
     }
 
@@ -245,6 +252,10 @@ impl Steward {
         }
         let mut unsettled = self.unsettled();
         unsettled.extend(self.awaiting_copies());
+        let now = Timestamp::default().plus(self.begun.elapsed());
+        let map = self.group.replicated.map().borrow().clone();
+        self.resignations.handle_map(now, &map);
+        unsettled.extend(self.resignations.paused(now, &map));
         let limits = MoveLimits::for_vbuckets(self.epochs.len());
         let _planning = self.group.planning.lock().await;
         let moves = self.group.replicated.with(|machine| machine.state().next_moves_around(limits, &unsettled));

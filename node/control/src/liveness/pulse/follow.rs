@@ -71,6 +71,7 @@ async fn exchange(
     let Ok(pulse) = timeout_at(answered + timing::PULSE + timing::PULSE_LATE, receive(stream)).await else {
         // The leader may be alive, with only the direct link broken. So look for a path through a third node at once.
         if let Some((_, leader)) = group.leader() {
+            monitor.peers.note_silence(&leader.address, Use::Small);
             monitor.peers.note_silence(&leader.address, Use::Other);
         }
         return Err(io::ErrorKind::TimedOut.into());

@@ -4,7 +4,6 @@
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use broky_proto::id::Member;
@@ -42,10 +41,10 @@ pub(crate) async fn keep_pulsing(monitor: Arc<Monitor>, group: Arc<RaftGroup>) {
             continue;
         };
         // The echoes also begin at a beat. A prompt one has ended after this time.
-        if monitor.is_testing.load(Ordering::Relaxed) {
+        if monitor.tests.are_open() {
             tokio::time::sleep(timing::PROMPT).await;
         }
-        if monitor.is_testing.load(Ordering::Relaxed) {
+        if monitor.tests.are_open() {
             continue;
         }
         let (begun, mut metrics) = (Instant::now(), group.raft.metrics());
