@@ -143,6 +143,10 @@ pub enum Bug {
     UnfencedDelivery,
     /// A process that is set aside also leaves the ISRs that need it.
     SpareNeededCopy,
+    /// Bytes on any link of a follower count as its progress, so it stays in the ISR although one link has stalled.
+    TrustOtherLinks,
+    /// A leader names a vbucket as stuck only when it has given up on a follower.
+    HideStalledLink,
     /// A re-founding takes the copies of the survivors for complete, and reports no loss.
     TrustSurvivors,
     /// The numbers of a new generation depend only on its founder's state.
@@ -192,7 +196,7 @@ impl Bug {
     ];
 
     /// Every bug that the simulator of the data plane can plant.
-    pub const ALL: [Self; 62] = [
+    pub const ALL: [Self; 64] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -255,6 +259,8 @@ impl Bug {
         Self::DropByAge,
         Self::UnfencedDelivery,
         Self::SpareNeededCopy,
+        Self::TrustOtherLinks,
+        Self::HideStalledLink,
     ];
 
     /// The name of the bug in `sim --plant NAME`.
@@ -323,6 +329,8 @@ impl Bug {
             Self::DropByAge => "drop-by-age",
             Self::UnfencedDelivery => "unfenced-delivery",
             Self::SpareNeededCopy => "spare-needed-copy",
+            Self::TrustOtherLinks => "trust-other-links",
+            Self::HideStalledLink => "hide-stalled-link",
             Self::TrustSurvivors => "trust-survivors",
             Self::SameNumbers => "same-numbers",
             Self::NameProvesEnd => "name-proves-end",

@@ -15,7 +15,7 @@ type Subscriber = OnNode<ReaderReport>;
 
 const COLUMNS: [Column<Subscriber>; 8] = [
     ("name", Align::Left, show_name),
-    ("address", Align::Left, |it| it.report.address.map(|address| address.to_string()).unwrap_or_default()),
+    ("address", Align::Left, show_address),
     ("node", Align::Left, |it| it.node.clone()),
     ("lag", Align::Right, |it| it.report.lag_messages.to_string()),
     ("behind", Align::Right, |it| show_age(it.report.lag_seconds)),
@@ -55,6 +55,11 @@ pub(crate) fn warn_of_silent(silent: &[String]) {
 
 pub(crate) fn show_name(OnNode { report, .. }: &Subscriber) -> String {
     if report.name.is_empty() { "?".to_owned() } else { printable(&report.name) }
+}
+
+fn show_address(OnNode { report, .. }: &Subscriber) -> String {
+    let absence = report.absent_seconds.map(|seconds| format!("absent for {}", show_age(seconds)));
+    report.address.map(|address| address.to_string()).or(absence).unwrap_or_default()
 }
 
 fn show_patterns(OnNode { report, .. }: &Subscriber) -> String {

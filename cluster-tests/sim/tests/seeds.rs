@@ -296,6 +296,47 @@ fn teams_keep_their_shares_in_every_case() {
 }
 
 #[test]
+fn vbuckets_commit_again_under_firewall_rules_and_wrong_mtus() {
+    let mut all = Coverage::default();
+    for report in on_all_cores(0..60, |seed| sim::run(&Options::small(seed).with_blocks(), How::default())) {
+        assert_eq!(report.failure, None, "{}", report.options);
+        all.add(&report.coverage);
+    }
+    assert!(all.served_under_blocks >= 60 && all.stuck_reports > 0 && all.departures > 0, "{all}");
+}
+
+#[test]
+fn bytes_behind_a_stalled_shared_connection_keep_no_follower_in_the_isr() {
+    assert_eq!(sim::run(&Options::small(159).with_blocks(), How::default()).failure, None);
+}
+
+/// A world without other faults, whose delays vary, and whose pushes need large packets.
+fn blocked_on_unsteady_links(seed: u64) -> Options {
+    let settings = "seconds=0 delay_min_us=10000 delay_mean_us=40000 min_isr=2 replicas=3 payload_bytes=700 groups=0 \
+                    shop_every_ms=0 mqtt_clients=0 desk_every_ms=0";
+    let mut options = Options::small(seed).with_blocks();
+    assert!(settings.split(' ').all(|assignment| options.set(assignment).is_ok()));
+    options
+}
+
+#[test]
+fn commits_do_not_wait_for_a_joining_follower_whose_link_is_stuck() {
+    for seed in [10_263, 10_323] {
+        assert_eq!(sim::run(&blocked_on_unsteady_links(seed), How::default()).failure, None);
+    }
+}
+
+#[test]
+fn commits_are_reported_as_stuck_although_their_link_has_answered_lately() {
+    assert_eq!(sim::run(&blocked_on_unsteady_links(1_799_428_714_683_005), How::default()).failure, None);
+}
+
+#[test]
+fn lead_does_not_keep_returning_to_a_node_that_loses_large_packets() {
+    assert_eq!(sim::run(&blocked_on_unsteady_links(10_165), How::default()).failure, None);
+}
+
+#[test]
 fn coordinator_that_keeps_stalling_costs_no_attempt() {
     let options = Options {
         groups: 1,

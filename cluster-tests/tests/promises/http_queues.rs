@@ -75,6 +75,56 @@ async fn rejected_enqueue_succeeds_with_the_same_key_once_there_is_room() {
 }
 
 #[tokio::test]
+async fn each_job_of_a_batch_has_its_own_outcome_and_is_stored_once() {
+    let node = TestNode::start(3);
+    ok(&node, "create?queue&backlog_max=65536").await;
+    let sized = |bytes| json!({"key": "q", "payload": "x".repeat(bytes)});
+    let named = json!({"key": "q", "name": "n", "payload": "named", "headers": {"a": "b"}});
+    let jobs = json!([named, named, sized(40_000), sized(40_000), sized(100_000), sized(1)]).to_string();
+    let outcomes = |answer: Value| -> Vec<String> {
+        let shown = |it: &Value| it["code"].as_str().or(it["outcome"].as_str()).unwrap().to_owned();
+        answer.as_array().unwrap().iter().map(shown).collect()
+    };
+    for _ in 0..2 {
+        let answer = ask(&node, "enqueue-many", "idempotency-key: k\r\n", &jobs, 422).await;
+        assert_eq!(outcomes(answer), ["added", "ignored", "added", "BACKLOG_FULL", "MESSAGE_TOO_LARGE", "added"]);
+    }
+    assert_eq!(ok(&node, "counts").await["waiting"], 3);
+    assert_eq!(ok(&node, "jobs?name=n").await["jobs"][0]["headers"]["a"], "b");
+    let other_name = jobs.replace(r#""n""#, r#""m""#);
+    assert_eq!(ask(&node, "enqueue-many", "idempotency-key: k\r\n", &other_name, 422).await[0]["outcome"], "added");
+    assert_eq!(ok(&node, "jobs?name=m").await["jobs"][0]["payload"], "named");
+}
+
+#[tokio::test]
+async fn untraced_batch_with_a_trace_context_is_refused() {
+    let node = TestNode::start(1);
+    ok(&node, "create?queue").await;
+    let trace = format!("traceparent: 00-{}-{}-01\r\n", "a".repeat(32), "1".repeat(16));
+    for route in ["POST /v1/push?untraced=true", "POST /v1/groups/q/enqueue-many?untraced=true"] {
+        let refused = call(node.address(), route, &trace, r#"{"key":"q"}"#).await;
+        assert_eq!((refused.status, &refused.json()["cause"]), (400, &json!("TRACED")), "{route}");
+        assert_eq!(call(node.address(), route, "", r#"{"key":"q"}"#).await.status, 200, "{route}");
+    }
+    assert_eq!(ok(&node, "take?max=9").await["jobs"][0]["headers"], Value::Null);
+}
+
+#[tokio::test]
+async fn batch_of_jobs_beyond_a_limit_stores_none() {
+    let node = TestNode::start(1);
+    let headers = Value::from_iter((0..17).map(|number| (number.to_string(), "")));
+    let line = |job: Value| format!("{job}\n");
+    let plain = line(json!({"key": "q"}));
+    let most = ask(&node, "enqueue-many?create", "", &plain.repeat(1_024), 200).await;
+    assert_eq!(most.as_array().unwrap().len(), 1_024);
+    ask(&node, "enqueue-many", "", &plain.repeat(1_025), 413).await;
+    ask(&node, "enqueue-many", "", &line(json!({"key": "q", "headers": headers})).repeat(1_024), 413).await;
+    ask(&node, "enqueue-many", "", &(plain + "{"), 400).await;
+    ask(&node, "enqueue-many", "", "[]", 400).await;
+    assert_eq!(ok(&node, "counts").await["waiting"], 1_024);
+}
+
+#[tokio::test]
 async fn requests_without_a_key_leave_no_memos_behind() {
     let node = TestNode::start(1);
     ok(&node, "create?queue").await;

@@ -24,6 +24,7 @@ mod order;
 mod pubsub;
 mod pubsub_batches;
 mod pubsub_jobs;
+mod pubsub_lag;
 mod queues;
 mod restart;
 mod resume;

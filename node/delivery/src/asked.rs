@@ -6,7 +6,8 @@ use std::collections::hash_map::Entry;
 use rustc_hash::FxHashMap;
 
 use crate::blocks::BlockSeq;
-use crate::interest::InterestId;
+use crate::interest::{InterestId, Interests};
+use crate::pattern::Pattern;
 
 #[derive(Default, Debug)]
 pub(crate) struct Asked {
@@ -22,6 +23,11 @@ impl Asked {
     #[inline]
     pub(crate) fn contains(&self, interest: InterestId) -> bool {
         self.counts.contains_key(&interest)
+    }
+
+    /// The patterns of all interests.
+    pub(crate) fn patterns<'a>(&'a self, interests: &'a Interests) -> impl Iterator<Item = &'a Pattern> + Clone {
+        self.by_name.values().flat_map(|id| &interests.at(*id).key.patterns)
     }
 
     /// Adds an interest under an unused name. `since` is the first block that the feed has matched with it.

@@ -223,6 +223,11 @@ impl Delivery {
         self.feed.is_recently_copied = is_recently_copied;
     }
 
+    /// Sets whether readers may get evicted history from other replicas. Otherwise they get their gaps from the local log.
+    pub fn set_may_ask_replicas(&mut self, may_ask: bool) {
+        self.feed.may_ask_replicas = may_ask;
+    }
+
     /// The memory of the blocks since the previous result, without the records that answer a round of cursors. `None` while that
     /// is below `bytes_min`.
     pub fn take_turnover(&mut self, bytes_min: usize) -> Option<usize> {

@@ -11,11 +11,13 @@ use broky_proto::vbucket_map::VBucketMap;
 use bytes::Bytes;
 
 use crate::blocks::{Block, BlockSeq, Blocks};
+use crate::evicted::Evicted;
 use crate::holding::{Holding, for_each_portion};
 use crate::interest::Interest;
 use crate::live::{LiveStart, Stretch};
 use crate::matching::Matches;
 use crate::node_info::DeliveryConfig;
+use crate::pattern::Pattern;
 use crate::subscription::Resuming;
 use crate::view::{Kind, View};
 
@@ -31,11 +33,14 @@ pub struct Feed {
     /// The views of other shards' vbuckets stay empty.
     views: VBucketMap<View>,
     pub(crate) holdings: VBucketMap<Holding>,
+    pub(crate) evicted: VBucketMap<Evicted>,
     /// Each change of a view must notify it.
     live: LiveStart,
     has_others: bool,
     /// See [`crate::Delivery::set_recently_copied`].
     pub(crate) is_recently_copied: bool,
+    /// See [`crate::Delivery::set_may_ask_replicas`].
+    pub(crate) may_ask_replicas: bool,
     /// The framed cursors of all vbuckets, and the tail at that time. The sources of one step of a round share them.
     pub(crate) shared_cursors: Option<(BlockSeq, Bytes)>,
 }
@@ -57,9 +62,11 @@ impl Feed {
             first_offset,
             views,
             holdings: VBucketMap::new(vbuckets, |_| Holding::default()),
+            evicted: VBucketMap::new(vbuckets, |_| Evicted::default()),
             live: LiveStart::new(vbuckets),
             has_others: false,
             is_recently_copied: false,
+            may_ask_replicas: false,
             shared_cursors: None,
         }
     }
@@ -220,18 +227,26 @@ impl Feed {
     }
 
     /// Whether this node has evicted an offset that another replica is likely to have.
-    pub(crate) fn is_evicted_early(&self, vbucket: VBucketId, (lineage, offset): (Lineage, Offset)) -> bool {
+    pub(crate) fn is_evicted_early(&self, vbucket: VBucketId, position: (Lineage, Offset)) -> bool {
+        self.is_recently_copied && self.may_ask_for(vbucket, position)
+    }
+
+    /// Whether this node lacks an offset of the present lineage, and may ask another replica for it.
+    pub(crate) fn may_ask_for(&self, vbucket: VBucketId, (lineage, offset): (Lineage, Offset)) -> bool {
         let view = self.view(vbucket);
         let is_evicted = lineage <= view.seen().lineage() && (view.seen().base..view.log().start()).contains(&offset);
-        is_evicted && self.is_recently_copied && self.has_others
+        is_evicted && self.may_ask_replicas && self.has_others
     }
 
     /// Returns the offset at which a resuming reader continues in a vbucket. `lineage` and `offset` identify the first
     /// message that the reader has not read. Adds lost and evicted offsets to `gaps`.
-    pub(crate) fn resume(
+    ///
+    /// When no evicted message matches the reader's `patterns`, there is no gap, and the result lies before the log's start.
+    pub(crate) fn resume<'a>(
         &self,
         vbucket: VBucketId,
         (lineage, mut offset): (Lineage, Offset),
+        patterns: impl Iterator<Item = &'a Pattern> + Clone,
         gaps: &mut Vec<v1::Gap>,
     ) -> Result<Offset, Refusal> {
         let view = self.view(vbucket);
@@ -259,7 +274,7 @@ impl Feed {
                 && offset.since(seen.end()) <= LINEAGES_LAG_MAX << 40;
             return Err(Refusal::new(if may_lag { ErrorCode::NotReady } else { ErrorCode::PositionAhead }, reason));
         }
-        if offset < start {
+        if offset < start && !self.evicted.at(vbucket).excludes(offset..start, patterns) {
             gaps.push(gap(vbucket, seen.lineage(), (offset, start), GapReason::Evicted));
             offset = start;
         }
@@ -334,7 +349,8 @@ impl Feed {
             parts.map(|(from, to, reason)| (from < to).then(|| gap(vbucket, seen.lineage(), (from, to), reason)))
         };
         let wanted = self.views().filter(|(vbucket, _)| interest.may_want_vbucket(*vbucket));
-        wanted.flat_map(missed).flatten().collect()
+        let is_real = |gap: &v1::Gap| !self.evicted.at(vbucket_of(gap)).refutes(gap, &interest.key.patterns);
+        wanted.flat_map(missed).flatten().filter(is_real).collect()
     }
 }
 

@@ -293,7 +293,9 @@ impl Reader<'_> {
                     return if allowance == 0 { Filled::Waits } else { Filled::Yield };
                 };
                 self.subscription.spend_values(messages);
-                return Filled::Frame(Framed::copied(framed, Content::Other, messages));
+                self.work.count_copy(framed.len());
+                let may_expire = self.retained.may_expire();
+                return Filled::Frame(Framed { may_expire, ..Framed::copied(framed, Content::Other, messages) });
             }
             match filling.queue.pop_front() {
                 None => return Filled::Waits,
@@ -360,9 +362,7 @@ fn take(filling: &mut Filling, delivery: Bytes, allowance: u64) -> Option<Taken>
         if u64::from(taken) >= allowance {
             break;
         }
-        if let Ok(fields) = Fields::scan(message)
-            && !is_retained
-        {
+        if !is_retained && let Ok(fields) = Fields::scan(message) {
             note(&mut filling.lacking, fields.vbucket, Offset(fields.offset).plus(1));
         }
         taken += 1;

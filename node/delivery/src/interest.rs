@@ -249,7 +249,7 @@ impl Interest {
         self.wants_partition_of(message, fields) && self.wants_key(fields.key.of(message), scratch)
     }
 
-    fn wants_key(&self, key: &[u8], scratch: &mut Vec<()>) -> bool {
+    pub(crate) fn wants_key(&self, key: &[u8], scratch: &mut Vec<()>) -> bool {
         match &self.own_index {
             Some(index) => {
                 scratch.clear();

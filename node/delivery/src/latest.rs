@@ -24,8 +24,7 @@ use bytes::Bytes;
 
 use self::lookup::{Lookup, Next};
 use crate::interest::Interest;
-use crate::matching::scan_stored;
-use crate::retained::{Location, Retained};
+use crate::retained::{Location, Retained, Value};
 use crate::work::Work;
 
 /// The reader gets retained values in frames of about this size: 64 KiB.
@@ -127,7 +126,7 @@ impl Latest {
             match lookup.peek(reading.retained, reading.interest, self.next, &mut reading.limits) {
                 Next::At(location) if location.vbucket == self.next.vbucket => {
                     match reading.retained.at(location) {
-                        Some(stored) => reading.examine(stored)?,
+                        Some(value) => reading.examine(value)?,
                         None if reading.limits.work == 0 => return ControlFlow::Break(()),
                         None => reading.limits.spend(VALUE_COST),
                     }
@@ -149,9 +148,9 @@ impl Latest {
         let Location { vbucket, offset: from } = self.next;
         let retained = reading.retained;
         if from < below.min(retained.extents().at(vbucket).end) && reading.interest.may_want_vbucket(vbucket) {
-            for (offset, stored) in retained.from(vbucket, from).take_while(|(offset, _)| *offset < below) {
+            for (offset, value) in retained.values_from(vbucket, from).take_while(|(offset, _)| *offset < below) {
                 self.next.offset = offset;
-                reading.examine(stored)?;
+                reading.examine(value)?;
             }
         }
         ControlFlow::Continue(())
@@ -166,16 +165,16 @@ impl Limits {
 
 impl Reading<'_> {
     /// Adds a value to the frame if the reader wants it. When the poll must end, breaks and leaves the value unread.
-    fn examine(&mut self, stored: &Bytes) -> ControlFlow<()> {
+    fn examine(&mut self, value: &Value) -> ControlFlow<()> {
         let Self { interest, allowance, limits, values, scratch, .. } = self;
         if values.framed.len() >= FRAME_BYTES || u64::from(values.messages) >= *allowance || limits.work == 0 {
             return ControlFlow::Break(());
         }
         limits.spend(VALUE_COST);
-        if scan_stored(stored).is_some_and(|(message, fields)| interest.wants(message, &fields, scratch)) {
+        if interest.wants_partition(value.key_partition()) && interest.wants_key(value.key(), scratch) {
             values.framed.push(TAG_RETAINED);
-            #[expect(clippy::indexing_slicing, reason = "the scan found a tag in the first byte")]
-            values.framed.extend_from_slice(&stored[1..]);
+            #[expect(clippy::indexing_slicing, reason = "a stored value has a tag in its first byte")]
+            values.framed.extend_from_slice(&value.stored[1..]);
             values.messages += 1;
         }
         ControlFlow::Continue(())

@@ -17,6 +17,7 @@ mod chunked;
 mod delivery;
 mod digest;
 mod evict;
+mod evicted;
 mod feed;
 mod fill;
 mod holding;

@@ -377,7 +377,9 @@ impl Reader<'_> {
             if is_history || Bug::SkipGap.is_planted() {
                 return Read::Nothing;
             }
-            return Read::of_gaps(gaps.iter().filter_map(|gap| gap_for(gap, interest, resuming)).collect());
+            let gaps = gaps.iter().filter_map(|gap| gap_for(gap, interest, resuming));
+            let is_real = |gap: &v1::Gap| !self.feed.evicted.at(vbucket_of(gap)).refutes(gap, &interest.key.patterns);
+            return Read::of_gaps(gaps.filter(is_real).collect());
         }
         if slot.block.messages == 0 || slot.kind == (if is_history { Kind::Relayed } else { Kind::Hidden }) {
             return Read::Nothing;

@@ -265,25 +265,29 @@ impl RelayHandler<'_> {
     /// If the vbucket is not in sync here, or `from` is too far ahead of this node, the relay receives
     /// [`Relayed::Left`]. The relay must then read from the current leader.
     pub fn watch(&mut self, id: RelayId, vbucket: VBucketId, watch: u64, from: Option<(Lineage, Offset)>) {
+        let Some(relay) = self.relays.table.get_mut(id.0) else { return };
         let view = self.feed.view(vbucket);
         let mut gaps = Vec::new();
         let next = match from {
             _ if !view.is_ready() || view.is_relayed() => None,
-            Some(from) => self.feed.resume(vbucket, from, &mut gaps).ok(),
+            Some(from) => self.feed.resume(vbucket, from, relay.asked.patterns(self.interests), &mut gaps).ok(),
             None => Some(view.seen().end()),
         };
         self.stats.count_gaps(&gaps);
-        let Some(relay) = self.relays.table.get_mut(id.0) else { return };
-        relay.control.push_back(match next {
+        let answer = match next {
             None => Relayed::Left(vbucket, watch),
             Some(next) => {
                 *relay.watched.at_mut(vbucket) = Some(Watched { watch, next, reported: next });
+                if next < view.log().start() {
+                    relay.skip_evicted(vbucket, view.log().start());
+                }
                 if let Some(first) = self.feed.search_from(vbucket, next) {
                     relay.next = relay.next.min(first);
                 }
                 Relayed::Watching { vbucket, watch, history: view.history(), next, gaps }
             }
-        });
+        };
+        relay.control.push_back(answer);
         self.relays.wake(id);
     }
 
@@ -381,7 +385,7 @@ impl Relay {
 
     /// Reads the feed up to the next block with a message for this relay.
     fn read_on(&mut self, feed: &Feed, interests: &Interests, stats: &mut DeliveryStats) -> Option<Relayed> {
-        self.overtake(feed, stats);
+        self.overtake(feed, interests, stats);
         if let Some(control) = self.control.pop_front() {
             return Some(control);
         }
@@ -433,23 +437,33 @@ impl Relay {
         Some(Relayed::Watching { vbucket, watch: watched.watch, history: view.history(), next: hole.end, gaps })
     }
 
-    /// If the feed evicted messages that the relay had not read, queues a gap for their offsets.
-    fn overtake(&mut self, feed: &Feed, stats: &mut DeliveryStats) {
+    /// If the feed evicted messages that the relay had not read and may want, queues a gap for their offsets.
+    fn overtake(&mut self, feed: &Feed, interests: &Interests, stats: &mut DeliveryStats) {
         if self.next >= feed.oldest_recent() || self.evictions == feed.blocks.evictions {
             return;
         }
         self.evictions = feed.blocks.evictions;
         for (vbucket, view) in feed.views() {
             let (log, next) = (view.log(), view.log().start());
-            let Some(Watched { watch, reported, .. }) = self.watched.at(vbucket).filter(|it| it.next < next) else {
+            let Some(watched) = self.watched.at(vbucket).filter(|it| it.next < next) else { continue };
+            if feed.evicted.at(vbucket).excludes(watched.next..next, self.asked.patterns(interests)) {
+                self.skip_evicted(vbucket, next);
                 continue;
-            };
+            }
+            let Watched { watch, reported, .. } = watched;
             let reason = if reported < log.base { GapReason::Lost } else { GapReason::Slow };
             let gaps = vec![gap(vbucket, log.lineage(), (reported, next), reason)];
             stats.gaps += 1;
             *self.watched.at_mut(vbucket) = Some(Watched { watch, next, reported: next });
             self.control.push_back(Relayed::Watching { vbucket, watch, history: view.history(), next, gaps });
         }
+    }
+
+    /// Moves the position in a vbucket to the log's `start`, past evicted messages that the relay does not want.
+    fn skip_evicted(&mut self, vbucket: VBucketId, start: Offset) {
+        self.watched.at_mut(vbucket).iter_mut().for_each(|watched| watched.next = start);
+        self.has_unreported = true;
+        self.has_news = true;
     }
 
     /// Finds the messages of a block that the relay must get. `is_matched` says whether the block's cached match

@@ -7,7 +7,8 @@
 //! gets that key, because the new message reaches it through the log.
 //!
 //! Two more indexes find values without a scan: by key_partition and key in each vbucket, and by key in all vbuckets.
-//! The latter spans the shard, because a key with a key_partition can be in any vbucket.
+//! The latter spans the shard, because a key with a key_partition can be in any vbucket. Neither order depends on the offset,
+//! so a replacement needs one search in each.
 //!
 //! Expired values are freed when new values arrive, and when the caller asks for it ([`Retained::expire`]). A value with
 //! `announce_expiry` stays until its leader removes it, so that a new leader knows which announcements are missing.
@@ -18,6 +19,8 @@
 
 mod compact;
 mod evictable;
+#[cfg(test)]
+mod tests;
 mod value;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,8 +35,8 @@ use bytes::Bytes;
 
 use self::compact::Compaction;
 pub use self::evictable::{Evictable, Pool, Rank};
-pub(crate) use self::value::Location;
-use self::value::{Keyed, Value};
+pub(crate) use self::value::{KeyPlace, Location, Value};
+use self::value::{Keyed, LogNumber, Named};
 use crate::interest::effective_partition;
 use crate::matching::scan_stored;
 use crate::quota::Quota;
@@ -51,12 +54,21 @@ const FREED_PER_STEP: usize = 32;
 const FREED_PER_VALUE: usize = 2;
 
 /// The values of one vbucket.
-#[derive(Default, Debug)]
+#[derive(Debug)]
 struct Values {
+    log: LogNumber,
     by_offset: BTreeMap<Offset, Arc<Value>>,
-    by_identity: BTreeMap<Arc<Value>, Offset>,
+    by_identity: BTreeSet<Named>,
     /// See [`Retained::kept_bytes`].
     kept_bytes: usize,
+}
+
+/// The result of [`Retained::index`].
+enum Indexed {
+    Added,
+    Replaced(Arc<Value>),
+    /// The key has a newer value, and nothing has changed.
+    Outdated,
 }
 
 /// A summary of the values of one vbucket.
@@ -69,9 +81,7 @@ pub(crate) struct Extent {
 
 /// A range of keys in an index.
 pub(crate) struct KeyRange {
-    pub(crate) first: Vec<u8>,
-    /// In the index by key, the range omits the values of the key `first` that are before this location.
-    pub(crate) location: Location,
+    pub(crate) first: KeyPlace,
     /// The key after the range. `None` when the range has no end.
     pub(crate) end: Option<Vec<u8>>,
 }
@@ -84,6 +94,7 @@ pub struct Retained {
     extents: VBucketMap<Extent>,
     /// The values of discarded logs. No list is empty.
     dropped: BTreeMap<VBucketId, Vec<Values>>,
+    latest_log: LogNumber,
     by_key: BTreeSet<Keyed>,
     /// The values with a time to live, ordered by their expiry on the cluster clock.
     by_expiry: BTreeSet<(i64, VBucketId, Offset)>,
@@ -104,6 +115,7 @@ impl Retained {
             vbuckets: VBucketMap::new(vbuckets, |_| None),
             extents: VBucketMap::new(vbuckets, |_| Extent::default()),
             dropped: BTreeMap::new(),
+            latest_log: LogNumber::default(),
             by_key: BTreeSet::new(),
             by_expiry: BTreeSet::new(),
             announced: BTreeSet::new(),
@@ -120,44 +132,63 @@ impl Retained {
         let Some(Ok((span, message))) = stored_messages(stored).next() else { return };
         let Ok(fields) = Fields::scan(message) else { return };
         let value = Value::new(stored.clone(), span, &fields);
-        let offset = Offset(fields.offset);
-        match self.values_mut(vbucket).by_identity.get(&value).copied() {
-            Some(known) if known >= offset => return,
-            Some(known) => self.remove(vbucket, known),
-            None => {}
+        let location = Location { vbucket, offset: Offset(fields.offset) };
+        if fields.payload.len == 0 {
+            match self.values_mut(vbucket).by_identity.get(&value).map(|known| known.offset) {
+                Some(known) if known >= location.offset => return,
+                Some(known) => self.remove(vbucket, known),
+                None => {}
+            }
+        } else {
+            self.free_dropped_at(vbucket, location.offset);
+            match self.index(location, Arc::new(value)) {
+                Indexed::Outdated => return,
+                Indexed::Added => {}
+                Indexed::Replaced(old) => self.values_mut(vbucket).kept_bytes -= self.uncount(vbucket, &old),
+            }
+            self.count(vbucket, stored, message, &fields);
         }
         if fields.ttl_ms > 0 {
             self.expire_up_to(self.cluster_ns, FREED_PER_VALUE);
         }
-        if fields.payload.len > 0 {
-            self.free_dropped_at(vbucket, offset);
-            self.evictable.note_write(fields.key.of(message), stored.len() + VALUE_OVERHEAD_BYTES);
-            if is_evictable(message, &fields) {
-                self.evictable.insert(
-                    fields.key.of(message),
-                    rank_of(vbucket, &fields),
-                    stored.len() + EVICTABLE_OVERHEAD_BYTES,
-                );
-            } else {
-                self.tally.add(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
-                self.values_mut(vbucket).kept_bytes += Self::memory_of(stored);
-            }
-            let expiries =
-                if Terms::of(message, &fields).announce_expiry { &mut self.announced } else { &mut self.by_expiry };
-            expiries.extend(fields.expires_at().map(|at| (at, vbucket, offset)));
-            self.insert(Location { vbucket, offset }, Arc::new(value));
-        }
     }
 
-    fn insert(&mut self, location: Location, value: Arc<Value>) {
+    /// Puts a value into the three indexes, unless its key has a newer one. It takes the entries of the value that it replaces.
+    fn index(&mut self, location: Location, value: Arc<Value>) -> Indexed {
         let Location { vbucket, offset } = location;
         let values = self.values_mut(vbucket);
-        values.by_identity.insert(Arc::clone(&value), offset);
+        let mut old = values.by_identity.replace(Named { value: Arc::clone(&value), offset });
+        if let Some(newer) = old.take_if(|old| old.offset >= offset) {
+            values.by_identity.replace(newer);
+            return Indexed::Outdated;
+        }
+        if let Some(old) = &old {
+            values.by_offset.remove(&old.offset);
+        }
         values.by_offset.insert(offset, Arc::clone(&value));
-        self.by_key.insert(Keyed { value, location });
+        let log = values.log;
+        self.by_key.replace(Keyed::new(value, log, location));
         let extent = self.extents.at_mut(vbucket);
-        extent.values += 1;
+        extent.values += usize::from(old.is_none());
         extent.end = extent.end.max(Offset(offset.0.saturating_add(1)));
+        old.map_or(Indexed::Added, |old| Indexed::Replaced(old.value))
+    }
+
+    /// Adds a new value to the sums, and to the indexes of expiry and eviction.
+    fn count(&mut self, vbucket: VBucketId, stored: &[u8], message: &[u8], fields: &Fields) {
+        let key = fields.key.of(message);
+        self.evictable.note_write(key, Self::memory_of(stored));
+        if is_evictable(message, fields) {
+            self.evictable.insert(key, rank_of(vbucket, fields), stored.len() + EVICTABLE_OVERHEAD_BYTES);
+        } else {
+            self.tally.add(message, fields, Self::memory_of(stored));
+            self.values_mut(vbucket).kept_bytes += Self::memory_of(stored);
+        }
+        if let Some(at) = fields.expires_at() {
+            let is_announced = Terms::of(message, fields).announce_expiry;
+            let expiries = if is_announced { &mut self.announced } else { &mut self.by_expiry };
+            expiries.insert((at, vbucket, Offset(fields.offset)));
+        }
     }
 
     /// Frees values that expired before `cluster_ns`, for one step.
@@ -252,24 +283,27 @@ impl Retained {
 
     fn free_dropped_at(&mut self, vbucket: VBucketId, offset: Offset) {
         let Some(logs) = self.dropped.get_mut(&vbucket) else { return };
-        let Some(value) = logs.iter_mut().find_map(|values| values.remove(offset)) else { return };
+        let Some(entry) = logs.iter_mut().find_map(|values| values.remove(Location { vbucket, offset })) else {
+            return;
+        };
         logs.retain(|values| !values.by_offset.is_empty());
         if logs.is_empty() {
             self.dropped.remove(&vbucket);
         }
-        self.release(vbucket, value);
+        self.by_key.remove(&entry);
+        self.uncount(vbucket, &entry.value);
     }
 
     fn remove(&mut self, vbucket: VBucketId, offset: Offset) {
-        if let Some(value) = self.values_mut(vbucket).remove(offset) {
+        if let Some(entry) = self.values_mut(vbucket).remove(Location { vbucket, offset }) {
+            self.by_key.remove(&entry);
             self.extents.at_mut(vbucket).values -= 1;
-            self.values_mut(vbucket).kept_bytes -= self.release(vbucket, value);
+            self.values_mut(vbucket).kept_bytes -= self.uncount(vbucket, &entry.value);
         }
     }
 
-    /// Cleans up after a value was removed from its [`Values`]: removes the value from the other indexes, and subtracts
-    /// its size from the sums. Returns its part of [`Retained::kept_bytes`].
-    fn release(&mut self, vbucket: VBucketId, value: Arc<Value>) -> usize {
+    /// Reverts [`Retained::count`], except for [`Retained::kept_bytes`]. Returns the value's part of that sum.
+    fn uncount(&mut self, vbucket: VBucketId, value: &Value) -> usize {
         let stored = &value.stored;
         self.compaction.note_freed(stored.len());
         let Some((message, fields)) = scan_stored(stored) else {
@@ -290,12 +324,14 @@ impl Retained {
             self.by_expiry.remove(&(at, vbucket, Offset(fields.offset)));
             self.announced.remove(&(at, vbucket, Offset(fields.offset)));
         }
-        self.by_key.remove(&Keyed { value, location: Location { vbucket, offset: Offset(fields.offset) } });
         kept_bytes
     }
 
     fn values_mut(&mut self, vbucket: VBucketId) -> &mut Values {
-        self.vbuckets.at_mut(vbucket).get_or_insert_default()
+        self.vbuckets.at_mut(vbucket).get_or_insert_with(|| {
+            let log = self.latest_log.advance();
+            Box::new(Values { log, by_offset: BTreeMap::new(), by_identity: BTreeSet::new(), kept_bytes: 0 })
+        })
     }
 
     /// The memory of a stored value with its entries in the tables. An evictable value needs a little more.
@@ -306,11 +342,12 @@ impl Retained {
 
     /// The values of a vbucket from an offset on, in the order of their offsets.
     pub fn from(&self, vbucket: VBucketId, from: Offset) -> impl Iterator<Item = (Offset, &Bytes)> {
-        let values = self.vbuckets.at(vbucket).as_deref();
-        values
-            .into_iter()
-            .flat_map(move |values| values.by_offset.range(from..))
-            .map(|(offset, value)| (*offset, &value.stored))
+        self.values_from(vbucket, from).map(|(offset, value)| (offset, &value.stored))
+    }
+
+    pub(crate) fn values_from(&self, vbucket: VBucketId, from: Offset) -> impl Iterator<Item = (Offset, &Value)> {
+        let values = self.vbuckets.at(vbucket).as_deref().into_iter();
+        values.flat_map(move |values| values.by_offset.range(from..)).map(|(offset, value)| (*offset, &**value))
     }
 
     /// The values of a vbucket whose key_partition begins with `prefix`. Each item has the key_partition, the key, and
@@ -321,7 +358,7 @@ impl Retained {
         prefix: &'a [u8],
     ) -> impl Iterator<Item = (&'a [u8], &'a [u8], &'a Bytes)> {
         self.vbuckets.at(vbucket).as_deref().into_iter().flat_map(move |values| {
-            let values = values.by_identity.range(Value::probe(prefix, &[])..).map(|(value, _)| value);
+            let values = values.by_identity.range(Value::probe(prefix, &[])..).map(|entry| &entry.value);
             let found = values.take_while(|value| value.key_partition().starts_with(prefix));
             found.map(|value| (value.key_partition(), value.key(), &value.stored))
         })
@@ -334,42 +371,53 @@ impl Retained {
     }
 
     fn find(&self, vbucket: VBucketId, probe: &Value) -> Option<&Bytes> {
-        let (value, _) = self.vbuckets.at(vbucket).as_deref()?.by_identity.get_key_value(probe)?;
-        Some(&value.stored)
+        Some(&self.vbuckets.at(vbucket).as_deref()?.by_identity.get(probe)?.value.stored)
     }
 
-    /// The value at a location, with its protobuf tag and length.
-    pub(crate) fn at(&self, location: Location) -> Option<&Bytes> {
+    /// Whether any value has a time to live.
+    pub(crate) fn may_expire(&self) -> bool {
+        !self.by_expiry.is_empty() || !self.announced.is_empty()
+    }
+
+    /// Whether any value has expired before `cluster_ns`, and is not freed yet.
+    #[must_use]
+    pub fn has_expired(&self, cluster_ns: i64) -> bool {
+        [&self.by_expiry, &self.announced].into_iter().filter_map(BTreeSet::first).any(|(at, ..)| *at < cluster_ns)
+    }
+
+    pub(crate) fn at(&self, location: Location) -> Option<&Value> {
         let values = self.vbuckets.at(location.vbucket).as_deref()?;
-        values.by_offset.get(&location.offset).map(|value| &value.stored)
+        values.by_offset.get(&location.offset).map(Arc::as_ref)
     }
 
     pub(crate) fn extents(&self) -> &VBucketMap<Extent> {
         &self.extents
     }
 
-    /// The keys and locations of the values in a range of keys, ascending. Each key comes as a function, because
+    /// The places and locations of the values in a range of keys, ascending. Each place comes as a function, because
     /// loading a key costs a cache miss.
-    pub(crate) fn by_key<'a>(&'a self, keys: &KeyRange) -> impl Iterator<Item = (impl FnOnce() -> &'a [u8], Location)> {
-        let first = Bound::Included(Keyed::probe(&keys.first, keys.location));
-        let end = keys.end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(Keyed::probe(end, Location::FIRST)));
-        self.by_key.range((first, end)).map(|entry| (|| entry.value.key(), entry.location))
+    pub(crate) fn by_key(&self, keys: &KeyRange) -> impl Iterator<Item = (impl FnOnce() -> KeyPlace, Location)> {
+        let first = Bound::Included(Keyed::probe(&keys.first));
+        let end =
+            keys.end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(Keyed::probe(&KeyPlace::before(end))));
+        self.by_key.range((first, end)).map(|entry| (|| entry.place(), entry.location()))
     }
 
     /// Like [`Retained::by_key`], for the values of one key_partition.
-    pub(crate) fn in_partition<'a>(
-        &'a self,
+    pub(crate) fn in_partition(
+        &self,
         vbucket: VBucketId,
         key_partition: &[u8],
         keys: &KeyRange,
-    ) -> impl Iterator<Item = (impl FnOnce() -> &'a [u8], Location)> {
-        let first = Value::probe(key_partition, &keys.first);
+    ) -> impl Iterator<Item = (impl FnOnce() -> KeyPlace, Location)> {
+        let first = Value::probe(key_partition, keys.first.key());
         let end = match &keys.end {
             Some(end) => Value::probe(key_partition, end),
             None => Value::probe(&[key_partition, &[0]].concat(), &[]),
         };
         let entries = self.vbuckets.at(vbucket).as_deref().map(|values| values.by_identity.range(first..end));
-        entries.unwrap_or_default().map(move |(value, offset)| (|| value.key(), Location { vbucket, offset: *offset }))
+        let entries = entries.unwrap_or_default();
+        entries.map(move |entry| (|| KeyPlace::before(entry.value.key()), Location { vbucket, offset: entry.offset }))
     }
 
     /// The memory that all retained values use, including the records of groups, in bytes.
@@ -484,7 +532,7 @@ impl Retained {
     fn set_shares(&mut self, shares: Vec<Arc<Quota>>) {
         let mut evictable = Evictable::new(&shares);
         let mut tally = self.tally.successor(shares);
-        for Keyed { value, location } in &self.by_key {
+        for (value, location) in self.by_key.iter().map(|entry| (&entry.value, entry.location())) {
             let Some((message, fields)) = scan_stored(&value.stored) else {
                 unreachable!("`take` kept a value of vbucket {} that it could not scan", location.vbucket)
             };
@@ -506,10 +554,11 @@ impl Retained {
 }
 
 impl Values {
-    fn remove(&mut self, offset: Offset) -> Option<Arc<Value>> {
-        let value = self.by_offset.remove(&offset)?;
-        self.by_identity.remove(&value);
-        Some(value)
+    /// Returns the value's entry in the index by key, which the caller must remove.
+    fn remove(&mut self, location: Location) -> Option<Keyed> {
+        let value = self.by_offset.remove(&location.offset)?;
+        self.by_identity.remove(&*value);
+        Some(Keyed::new(value, self.log, location))
     }
 }
 
@@ -532,235 +581,4 @@ fn rank_of(vbucket: VBucketId, fields: &Fields) -> Rank {
 /// The bytes of the condition in an encoded message: a tag of two bytes, and an offset or a flag.
 fn condition_len(terms: Terms) -> usize {
     terms.if_offset.map_or(0, |_| 2 + size_of::<Offset>()) + if terms.if_absent { 2 + 1 } else { 0 }
-}
-
-#[cfg(test)]
-mod tests {
-    use broky_proto::v1::Message;
-    use broky_proto::wire::append_stored;
-    use bytes::BytesMut;
-    use prost::Message as _;
-
-    use super::*;
-
-    const VBUCKET: VBucketId = VBucketId(3);
-
-    fn stored(offset: u64, key_partition: &'static str, key: &'static str, payload: &'static str) -> Bytes {
-        let message = Message {
-            key_partition: key_partition.into(),
-            key: key.into(),
-            payload: payload.into(),
-            retain: true,
-            ..Message::default()
-        };
-        stored_at(offset, 0, &message)
-    }
-
-    fn stored_at(offset: u64, ts_broker: i64, message: &Message) -> Bytes {
-        let assigned =
-            Stored { crc32: 0, ts_broker, ts_cluster: None, epoch: Epoch(1), vbucket: VBUCKET, offset: Offset(offset) };
-        let mut block = BytesMut::new();
-        append_stored(&mut block, &message.encode_to_vec(), &assigned);
-        block.freeze()
-    }
-
-    fn offsets(retained: &Retained) -> Vec<u64> {
-        retained.from(VBUCKET, Offset(0)).map(|(offset, _)| offset.0).collect()
-    }
-
-    #[test]
-    fn compaction_moves_each_unshared_value_after_many_were_freed() {
-        let mut retained = Retained::new(VBucketCount::DEFAULT);
-        for offset in 0..2_000 {
-            let ttl_ms = u32::from(offset % 20 != 0);
-            let message = Message {
-                key: offset.to_string().into(),
-                payload: vec![1; 1_000].into(),
-                ttl_ms,
-                ..Message::default()
-            };
-            retained.take(VBUCKET, &stored_at(offset, 0, &message));
-        }
-        assert!(!retained.compact(), "no value was freed");
-        while retained.next_expiry().is_some() {
-            retained.expire(i64::MAX);
-        }
-        let values = |retained: &Retained| Vec::from_iter(retained.from(VBUCKET, Offset(0)).map(|(_, it)| it.to_vec()));
-        let places = |retained: &Retained| Vec::from_iter(retained.from(VBUCKET, Offset(0)).map(|(_, it)| it.as_ptr()));
-        let old_values = values(&retained);
-        let old_places = places(&retained);
-        let bytes = retained.bytes();
-        let _job = retained.from(VBUCKET, Offset(0)).next().unwrap().1.clone();
-        let steps = std::iter::from_fn(|| retained.compact().then_some(())).take(100).count();
-        assert_eq!(steps, old_values.len().div_ceil(FREED_PER_STEP));
-        assert_eq!(values(&retained), old_values);
-        let is_moved = Vec::from_iter(places(&retained).iter().zip(&old_places).map(|(new, old)| new != old));
-        assert_eq!(is_moved, [[false].as_slice(), &[true; 99]].concat());
-        assert_eq!((retained.bytes(), retained.by_key.len(), retained.extents.at(VBUCKET).values), (bytes, 100, 100));
-    }
-
-    #[test]
-    fn last_message_of_each_key_and_partition_is_its_value() {
-        let mut retained = Retained::new(VBucketCount::DEFAULT);
-        let messages =
-            [(0, "", "a", "1"), (1, "p", "a", "2"), (2, "a", "a", "3"), (3, "q", "a", "4"), (4, "p", "a", "5")];
-        for (offset, key_partition, key, payload) in messages {
-            retained.take(VBUCKET, &stored(offset, key_partition, key, payload));
-        }
-        // An empty key_partition defaults to the key. So the message at offset 2 replaces the one at 0.
-        assert_eq!(offsets(&retained), [2, 3, 4]);
-        retained.take(VBUCKET, &stored(1, "p", "a", "2"));
-        assert_eq!(offsets(&retained), [2, 3, 4], "an older message changes nothing");
-    }
-
-    #[test]
-    fn only_a_longer_payload_is_growth_whatever_the_conditions() {
-        let conditions = [(None, false), (None, true), (Some(0), false)];
-        let value = |bytes, (if_offset, if_absent)| Message {
-            key: "k".into(),
-            payload: vec![1; bytes].into(),
-            retain: true,
-            if_offset,
-            if_absent,
-            ..Message::default()
-        };
-        for (bytes, old) in (1..200).flat_map(|bytes| conditions.map(|old| (bytes, old))) {
-            let mut retained = Retained::new(VBucketCount::DEFAULT);
-            retained.take(VBUCKET, &stored_at(0, 0, &value(bytes, old)));
-            let growth = |message: Message| {
-                let encoded = message.encode_to_vec();
-                retained.growth(VBUCKET, &encoded, &Fields::scan(&encoded).unwrap())
-            };
-            for new in conditions {
-                assert_eq!(growth(value(bytes, new)), 0, "{bytes} bytes, {old:?}, then {new:?}");
-                assert!(growth(value(bytes + 2, new)) > 0, "{bytes} bytes, {old:?}, then {new:?}");
-            }
-        }
-    }
-
-    #[test]
-    fn expired_values_are_freed_but_not_their_replacements() {
-        let mut retained = Retained::new(VBucketCount::DEFAULT);
-        for (offset, ms, key, ttl_ms) in
-            [(0, 0, "a", 5), (1, 0, "b", 5), (2, 0, "c", 9), (3, 1, "b", 0), (4, 6, "d", 1)]
-        {
-            let message = Message { key: key.into(), payload: "1".into(), ttl_ms, ..Message::default() };
-            retained.take(VBUCKET, &stored_at(offset, ms * 1_000_000, &message));
-        }
-        retained.expire(6_000_000);
-        assert_eq!(offsets(&retained), [2, 3, 4]);
-        retained.clear(VBUCKET);
-        retained.free_dropped();
-        assert_eq!((retained.by_expiry.len(), retained.bytes()), (0, 0));
-    }
-
-    fn add_expiring(retained: &mut Retained, offsets: std::ops::Range<usize>) {
-        for offset in offsets {
-            let message =
-                Message { key: offset.to_string().into(), payload: "1".into(), ttl_ms: 1, ..Message::default() };
-            retained.take(VBUCKET, &stored_at(offset as u64, 0, &message));
-        }
-    }
-
-    #[test]
-    fn step_frees_the_same_number_of_values_at_any_size() {
-        for values in [100, 1_000] {
-            let mut retained = Retained::new(VBucketCount::DEFAULT);
-            add_expiring(&mut retained, 0..values);
-            retained.expire(i64::MAX);
-            assert_eq!(retained.by_key.len(), values - 32);
-            add_expiring(&mut retained, values..values + 1);
-            assert_eq!(retained.by_key.len(), values - 33);
-            retained.clear(VBUCKET);
-            assert_eq!(offsets(&retained), []);
-            retained.free_dropped();
-            assert_eq!(retained.by_key.len(), values - 65);
-        }
-    }
-
-    #[test]
-    fn expired_values_make_room_for_a_batch_of_small_ones() {
-        let mut retained = Retained::new(VBucketCount::DEFAULT);
-        add_expiring(&mut retained, 0..200);
-        retained.expire_for(i64::MAX, &[0; 200 * 16], 200);
-        assert_eq!(retained.bytes(), 0);
-    }
-
-    #[test]
-    fn freeing_of_dropped_values_keeps_the_copies_of_the_next_log() {
-        let mut expected = Retained::new(VBucketCount::DEFAULT);
-        add_expiring(&mut expected, 2..7);
-        let mut retained = Retained::new(VBucketCount::DEFAULT);
-        for offsets in [0..5, 4..9, 2..7] {
-            retained.clear(VBUCKET);
-            add_expiring(&mut retained, offsets);
-        }
-        let quota = Arc::new(Quota::new(Default::default(), String::new(), 0, |_| true));
-        retained.set_quotas(vec![quota.clone()]);
-        retained.free_dropped();
-        assert!(!retained.has_dropped());
-        assert_eq!(retained.by_key, expected.by_key);
-        assert_eq!(retained.by_expiry, expected.by_expiry);
-        assert_eq!([retained.bytes(), quota.used_bytes()], [expected.bytes(); 2]);
-    }
-
-    #[test]
-    fn wall_clock_of_a_later_value_frees_nothing() {
-        let mut retained = Retained::new(VBucketCount::DEFAULT);
-        let message =
-            |key: &'static str, ttl_ms| Message { key: key.into(), payload: "1".into(), ttl_ms, ..Message::default() };
-        retained.take(VBUCKET, &stored_at(0, 1, &message("a", 5)));
-        retained.take(VBUCKET, &stored_at(1, i64::MAX, &message("b", 0)));
-        retained.take(VBUCKET, &stored_at(2, i64::MAX, &message("c", 5)));
-        assert_eq!(offsets(&retained), [0, 1, 2]);
-    }
-
-    #[test]
-    fn indexes_keep_no_replaced_or_removed_value() {
-        let mut retained = Retained::new(VBucketCount::DEFAULT);
-        for (offset, key, payload) in [(0, "a", "1"), (1, "b", "1"), (2, "a", "2"), (3, "b", "")] {
-            retained.take(VBUCKET, &stored(offset, "p", key, payload));
-        }
-        assert_eq!((retained.by_key.len(), retained.extents.at(VBUCKET).values), (1, 1));
-        retained.clear(VBUCKET);
-        retained.free_dropped();
-        assert_eq!((retained.by_key.len(), retained.extents.at(VBUCKET).end), (0, Offset::ZERO));
-    }
-
-    #[test]
-    fn values_are_found_by_key_partition_and_key() {
-        let mut retained = Retained::new(VBucketCount::DEFAULT);
-        let messages = [("g1", "b"), ("g", "1b"), ("", "g2"), ("h", "g"), ("f", "g")];
-        for (offset, (key_partition, key)) in (0..).zip(messages) {
-            retained.take(VBUCKET, &stored(offset, key_partition, key, "1"));
-        }
-        let found: Vec<_> = retained.with_prefix(VBUCKET, b"g").map(|(partition, key, _)| [partition, key]).collect();
-        assert_eq!(found, [["g", "1b"], ["g1", "b"], ["g2", "g2"]].map(|names| names.map(str::as_bytes)));
-        assert_eq!(retained.get(VBUCKET, "g".into(), "1b".into()), Some(&stored(1, "g", "1b", "1")));
-        assert_eq!(retained.get(VBUCKET, "g".into(), "b".into()), None);
-    }
-
-    #[test]
-    fn overhead_covers_a_value_and_its_three_entries() {
-        let shared = 2 * size_of::<usize>() + size_of::<Value>();
-        let entries = 2 * size_of::<(Offset, Arc<Value>)>() + size_of::<Keyed>();
-        // Ascending inserts leave 6 of the 11 entries of a node in use. A node has a header of 16 bytes, and
-        // every seventh node has 96 bytes of edges.
-        let trees = (11 * entries + 3 * 16 + 3 * 96 / 7) / 6;
-        assert!(shared + 32 + trees <= VALUE_OVERHEAD_BYTES, "{shared} and {trees} bytes");
-    }
-
-    #[test]
-    fn empty_payload_removes_a_value_and_its_memory() {
-        let mut retained = Retained::new(VBucketCount::DEFAULT);
-        retained.take(VBUCKET, &stored(0, "", "a", "1"));
-        let one = retained.bytes();
-        retained.take(VBUCKET, &stored(1, "", "b", "1"));
-        assert_eq!(retained.bytes(), 2 * one);
-        retained.take(VBUCKET, &stored(2, "", "a", ""));
-        assert_eq!((offsets(&retained), retained.bytes(), retained.kept_bytes(VBUCKET)), (vec![1], one, one));
-        retained.clear(VBUCKET);
-        retained.free_dropped();
-        assert_eq!((offsets(&retained), retained.bytes()), (Vec::new(), 0));
-    }
 }

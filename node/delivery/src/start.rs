@@ -71,7 +71,7 @@ impl Begin {
     ///
     /// # Errors
     /// A vbucket does not exist, or a position is ahead of this node.
-    pub(crate) fn resume(feed: &Feed, cursors: &[v1::Cursor]) -> Result<Self, Refusal> {
+    pub(crate) fn resume(feed: &Feed, cursors: &[v1::Cursor], interest: &Interest) -> Result<Self, Refusal> {
         let mut from = feed.per_vbucket(|view| view.seen().end());
         let mut gaps = Vec::new();
         let mut elsewhere = Vec::new();
@@ -84,7 +84,9 @@ impl Begin {
             // A reader without a position names offset 0. It has missed nothing before the cluster's first offset.
             let offset = Offset(cursor.offset).max(feed.first_offset);
             let view = feed.view(vbucket);
-            let is_elsewhere = view.is_relayed() || feed.is_evicted_early(vbucket, (lineage, offset));
+            let needs_replica =
+                feed.is_recently_copied || feed.evicted.at(vbucket).needs_older_replica(offset, &interest.key.patterns);
+            let is_elsewhere = view.is_relayed() || needs_replica && feed.may_ask_for(vbucket, (lineage, offset));
             *from.at_mut(vbucket) = if is_elsewhere && offset < view.seen().end() {
                 // The client has read this history at a node that already knows a recovery. Its cursor must not go back.
                 if lineage > view.seen().lineage() {
@@ -96,7 +98,7 @@ impl Begin {
                     .push((vbucket, Range { lineage, from: Some(offset), to: view.seen().end(), is_latest: false }));
                 offset
             } else {
-                feed.resume(vbucket, (lineage, offset), &mut gaps)?
+                feed.resume(vbucket, (lineage, offset), interest.key.patterns.iter(), &mut gaps)?
             };
         }
         elsewhere.sort_unstable_by_key(|(vbucket, _)| *vbucket);

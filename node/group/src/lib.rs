@@ -28,7 +28,7 @@
 //! | module | subject |
 //! |---|---|
 //! | `pool`, `clock`, `options`, `stats`, `failure` | containers and plain values |
-//! | `schedule`, `pace` | the due times of jobs that repeat; the rate of a group |
+//! | `schedule`, `pace`, `throttle` | the due times of jobs that repeat; the rate of a group; its rate at a crowded node |
 //! | `members` | members and takers, their credit and turns |
 //! | `record`, `outbox` | stored records, and the actions for the coordinator |
 //! | `jobs` | the unsettled messages; `jobs/life.rs` has their states, transitions and exits |
@@ -59,6 +59,7 @@ mod rounds;
 mod schedule;
 mod stats;
 mod subscriptions;
+mod throttle;
 
 pub use catalog::{Catalog, Definition, RecordsVBucket};
 pub use clock::{Clock, Elapsed, Pause};

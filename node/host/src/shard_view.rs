@@ -54,7 +54,7 @@ impl ShardView for MappedShard<'_> {
         NodeRoom {
             memory_bytes: self.0.config().memory.limit_bytes(),
             share_bytes: self.0.room().backlog_share_bytes(),
-            used_bytes: usage.bytes,
+            used_bytes: usage.bytes + self.0.config().memory.saving_bytes(),
             backlogs: usage.backlogs,
         }
     }

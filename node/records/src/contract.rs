@@ -99,7 +99,7 @@ pub struct NodeRoom {
     pub memory_bytes: usize,
     /// Their share of it.
     pub share_bytes: usize,
-    /// The memory of their records and of their heap.
+    /// The memory of their heap and of their records, with the new records of groups that wait for a commit.
     pub used_bytes: usize,
     /// The number of groups with saved messages.
     pub backlogs: usize,

@@ -75,6 +75,10 @@ pub(crate) enum Item {
     ToPart(ReaderId, ToPart),
     /// The result of the sender's part of one of the receiver's subscriptions.
     FromPart(ReaderId, FromPart),
+    /// The sender has posted copies of this size, and waits for the [`Item::Receipt`].
+    AskReceipt(usize),
+    /// The receiver's copies of this size have reached the sender.
+    Receipt(usize),
     /// The node's memory is full, and the receiver has the oldest blocks or unused arenas.
     Trim,
     /// The sender has no shard, so the receiver counts the heap of its sessions.

@@ -15,8 +15,7 @@ use super::json::{GroupChange, GroupChanged, SeekTarget};
 use super::messages::reader;
 use super::report::unix_seconds;
 use crate::gateway::jobs::{chunks, parse_selection};
-use crate::memory::clients::Purpose;
-use crate::memory::process::Reservation;
+use crate::memory::account::Purpose;
 
 /// The server reads no longer body.
 const BODY_BYTES_MAX: usize = 2 << 20;
@@ -31,7 +30,7 @@ pub(super) async fn edit(
 ) -> Answer {
     let announced = head.headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
     let bytes = announced.unwrap_or(BODY_BYTES_MAX).min(BODY_BYTES_MAX);
-    let _charge = match (bytes > UNCHARGED_BYTES_MAX).then(|| admin.client_memory.charge(Purpose::Reader, bytes)) {
+    let _charge = match (bytes > UNCHARGED_BYTES_MAX).then(|| admin.account.take(Purpose::Reader, bytes)) {
         Some(Err(refusal)) => return refused(refusal),
         charge => charge,
     };
@@ -122,7 +121,7 @@ async fn jobs(admin: &Admin, request: Result<JobsRequest, String>, rights: Right
     let action = request.action();
     admin.ask_group(First::Jobs(request)).await.map_or_else(refused, |response| {
         // JSON can take six bytes for one, and the text exists three times.
-        let _reservation = match Reservation::new(18 * prost::Message::encoded_len(&response)) {
+        let _reservation = match admin.account.take(Purpose::Decoding, 18 * prost::Message::encoded_len(&response)) {
             Ok(reservation) => reservation,
             Err(refusal) => return refused(refusal),
         };

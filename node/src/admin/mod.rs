@@ -35,7 +35,7 @@ use crate::config::NodeConfig;
 use crate::exchange::Workers;
 use crate::facts::Facts;
 use crate::helpers::task::{AbortOnDrop, spawn};
-use crate::memory::clients::ClientMemory;
+use crate::memory::account::Account;
 use crate::ready::Readiness;
 use crate::worker::Recovery;
 
@@ -47,7 +47,7 @@ pub(crate) struct Admin {
     pub(crate) config: NodeConfig,
     pub(crate) workers: Workers,
     pub(crate) client_port: Arc<Port>,
-    pub(crate) client_memory: Arc<ClientMemory>,
+    pub(crate) account: Arc<Account>,
     pub(crate) admin_port: Arc<Port>,
     /// The file with the [`token`] for local callers without an identity, if the node has one.
     pub(crate) token_file: Option<PathBuf>,

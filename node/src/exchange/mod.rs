@@ -4,7 +4,7 @@
 //!   carries the groups' demands to the other nodes, which keep [`gates`]. Those pin the group's messages up to its [`floors`].
 //! - A new group asks where the logs start ([`starts`]).
 //! - A late request asks for [`responders`].
-//! - The [`progress`] of an event stream may arrive at another node than the stream.
+//! - The [`progress`] of an event stream may arrive at another node than the stream. So may the resume of a subscriber.
 //! - The cluster records the [`losses`] that this node has seen.
 //!
 //! A [`Question`] and its answer travel as JSON, in the control plane's call `Report`.
@@ -41,7 +41,7 @@ pub(crate) use self::workers::{Workers, ask};
 use crate::allowances::Allowances;
 use crate::facts::Facts;
 use crate::helpers::task::{lock, spawn};
-use crate::worker::{Errand, Sought, StreamProgress, ToWorker};
+use crate::worker::{Errand, LatestCalls, Sought, StreamProgress, ToWorker};
 
 /// A search for responders keeps its permit for this long after its answer.
 const SEARCH_PAUSE: Duration = Duration::from_millis(4);
@@ -64,6 +64,8 @@ pub(crate) enum Question {
     Responders(Sought, Vec<Member>),
     /// Record the progress of the node's event streams.
     Progress(Vec<StreamProgress>),
+    /// Forget the earlier calls of these subscribers.
+    LatestCalls(LatestCalls),
 }
 
 /// This node's side of the exchange.
@@ -117,6 +119,7 @@ impl Exchange {
             Question::Starts => encode(&starts::own_starts(&self.workers).await?),
             Question::Responders(sought, asked) => encode(&responders::time_without(self, sought, &asked).await?),
             Question::Progress(reports) => encode(&progress::deliver(&self.workers, reports)?),
+            Question::LatestCalls(latest) => encode(&progress::deliver_calls(&self.workers, latest)?),
         }
     }
 
@@ -143,6 +146,7 @@ impl Exchange {
                         drop(permit);
                     });
                 }
+                Errand::Announce(calls) => drop(spawn(async move { progress::announce(&exchange, &calls).await })),
                 Errand::Starts(answer) => drop(answer.send(starts::all_starts(self).await)),
             }
         }

@@ -25,6 +25,7 @@ pub(crate) enum Cause {
     Groups,
     Copies,
     ProcessMemory,
+    UnreadAnswers,
     ConnectionMemory,
     OpenFiles,
     UserConnections,
@@ -65,9 +66,10 @@ pub(crate) struct Sign {
 }
 
 /// The latest occasions of each cause, newest first.
-#[derive(Default)]
+#[derive(Default, Debug)]
 pub(crate) struct Shortages(Mutex<BTreeMap<Cause, VecDeque<Occasion>>>);
 
+#[derive(Debug)]
 struct Occasion {
     at: Instant,
     name: String,
@@ -128,6 +130,9 @@ impl Cause {
             Self::Groups => ("groups", Full, "groups cannot start or grow, because the room for queues is full"),
             Self::Copies => ("copies", Full, "copies are missing, because their values and queues exceed --memory"),
             Self::ProcessMemory => ("process_memory", Rejects, "clients wait or are disconnected at the memory limit"),
+            Self::UnreadAnswers => {
+                ("unread_answers", Rejects, "clients that do not read their answers are disconnected")
+            }
             Self::ConnectionMemory => ("connection_memory", Rejects, "clients are refused for lack of memory"),
             Self::OpenFiles => ("open_files", Rejects, "connections are closed, because the port is full"),
             Self::UserConnections => ("user_connections", Rejects, "a user's limit refuses connections"),
@@ -153,6 +158,9 @@ impl Cause {
             Self::Copies => "raise --memory of the node that lacks copies, or remove values and jobs",
             Self::ProcessMemory => {
                 "use fewer producers or smaller requests, or raise the container's limit or --memory"
+            }
+            Self::UnreadAnswers => {
+                "look for frozen or slow clients, or raise the container's limit or --connection-memory"
             }
             Self::ConnectionMemory => "raise --connection-memory, or add nodes",
             Self::OpenFiles => "close unused connections, or raise the limit of open files",

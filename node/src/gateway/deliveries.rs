@@ -1,6 +1,6 @@
 //! A subscription whose deliveries are decoded one message at a time.
 //!
-//! The undecoded messages stay in the shard's memory, where they count towards the node's limit.
+//! The undecoded messages stay in the shard's memory, where they count towards the node's limit. A copy has a charge.
 
 use std::array;
 use std::future::poll_fn;
@@ -11,10 +11,11 @@ use broky_proto::frame::PREFIX_LEN;
 use broky_proto::v1::{self, ErrorCode, subscribe_request};
 use broky_proto::wire::{Part, Span, scan_delivery};
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{FutureExt as _, stream};
 use prost::Message as _;
 
-use crate::worker::{Session, StreamTicket, SubscribeCall};
+use crate::memory::account::{Purpose, copied_bytes};
+use crate::worker::{Session, StreamTicket, SubscribeCall, Subscriber, Turn, is_costly};
 
 /// The next part of a delivery. The parts come in this order.
 pub(super) enum Item<M = v1::Message> {
@@ -28,7 +29,11 @@ pub(super) enum Item<M = v1::Message> {
 /// An open subscription.
 pub(super) struct Deliveries {
     call: SubscribeCall<stream::Iter<array::IntoIter<Result<Bytes, Refusal>, 1>>>,
+    /// A costly delivery that waits for its turn.
+    waiting: Option<Box<Turn>>,
     current: Option<Box<Current>>,
+    /// A costly message of the current delivery that waits for its turn.
+    waiting_message: Option<Box<(Part, Turn)>>,
 }
 
 /// A delivery whose items are not all taken.
@@ -44,6 +49,11 @@ impl Deliveries {
         self.call.leave_when_aside();
     }
 
+    /// For a client whose resumes show its progress.
+    pub(super) fn await_resume(&mut self, subscriber: Subscriber) {
+        self.call.await_resume(subscriber);
+    }
+
     pub(super) fn issue_ticket(&self) -> Option<StreamTicket> {
         self.call.issue_ticket()
     }
@@ -52,7 +62,7 @@ impl Deliveries {
     pub(super) async fn open(session: &Session, open: v1::Open) -> Result<(Self, v1::Confirmed), Refusal> {
         let request = v1::SubscribeRequest { request: Some(subscribe_request::Request::Open(open)) };
         let call = session.subscribe(stream::iter([Ok(request.encode_to_vec().into())]), String::new());
-        let mut deliveries = Self { call, current: None };
+        let mut deliveries = Self { call, waiting: None, current: None, waiting_message: None };
         let first = poll_fn(|cx| deliveries.poll_delivery(cx)).await?;
         let Some(confirmed) = first.rest.confirmed.clone() else { unreachable!("the first delivery confirms") };
         deliveries.current = Some(first);
@@ -61,14 +71,32 @@ impl Deliveries {
 
     /// The next item, or the error that ends the subscription.
     pub(super) fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Result<Item, Refusal>> {
-        Poll::Ready(Ok(match ready!(self.poll_encoded(cx))? {
+        Poll::Ready(Ok(match ready!(self.poll_decodable(cx))? {
+            Item::Message(part, encoded) => Item::Message(part, decode(encoded)?),
             Item::Gaps(gaps) => Item::Gaps(gaps),
-            Item::Message(part, encoded) => Item::Message(part, v1::Message::decode(encoded).map_err(undecodable)?),
             Item::Rest(rest) => Item::Rest(rest),
         }))
     }
 
-    /// Like [`Deliveries::poll_item`], but a message stays encoded.
+    /// Like [`Deliveries::poll_item`], but a message stays encoded. A costly one has its turn, so [`decode`] it at once.
+    pub(super) fn poll_decodable(&mut self, cx: &mut Context<'_>) -> Poll<Result<Item<Bytes>, Refusal>> {
+        loop {
+            if let Some((part, turn)) = self.waiting_message.as_deref_mut() {
+                let item = Item::Message(*part, ready!(turn.poll_unpin(cx)));
+                self.waiting_message = None;
+                return Poll::Ready(Ok(item));
+            }
+            match ready!(self.poll_encoded(cx))? {
+                // The turn of its delivery may be over, because a transport takes one message at a time.
+                Item::Message(part, encoded) if is_costly(&encoded, 0) => {
+                    self.waiting_message = Some(Box::new((part, self.call.session().turn_for(encoded))));
+                }
+                item @ (Item::Message(..) | Item::Gaps(_) | Item::Rest(_)) => return Poll::Ready(Ok(item)),
+            }
+        }
+    }
+
+    /// Like [`Deliveries::poll_decodable`], but no message waits for a turn.
     pub(super) fn poll_encoded(&mut self, cx: &mut Context<'_>) -> Poll<Result<Item<Bytes>, Refusal>> {
         let mut current = match self.current.take() {
             Some(current) => current,
@@ -86,12 +114,36 @@ impl Deliveries {
     }
 
     fn poll_delivery(&mut self, cx: &mut Context<'_>) -> Poll<Result<Box<Current>, Refusal>> {
-        let Some(framed) = ready!(self.call.poll_next(cx)) else { unreachable!("no `until` ends the subscription") };
-        let (encoded, mut messages) = (framed?.slice(PREFIX_LEN..), Vec::new());
+        let encoded = ready!(self.poll_frame(cx))?.slice(PREFIX_LEN..);
+        let mut messages = Vec::new();
         let rest = scan_delivery(&encoded, |span, _, _, part| messages.push((part, span))).map_err(undecodable)?;
         let rest = v1::Delivery::decode(Bytes::from(rest)).map_err(undecodable)?;
         Poll::Ready(Ok(Box::new(Current { encoded, messages: messages.into_iter(), rest })))
     }
+
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Refusal>> {
+        loop {
+            if let Some(waiting) = &mut self.waiting {
+                let framed = ready!(waiting.poll_unpin(cx));
+                self.waiting = None;
+                return Poll::Ready(Ok(framed));
+            }
+            let Some(framed) = ready!(self.call.poll_next(cx)) else {
+                unreachable!("no `until` ends the subscription")
+            };
+            let framed = framed?;
+            let session = self.call.session();
+            let framed = session.account().force(Purpose::Answer, copied_bytes(&framed)).attach(framed);
+            if !is_costly(framed.split_at(PREFIX_LEN).1, 1) {
+                return Poll::Ready(Ok(framed));
+            }
+            self.waiting = Some(Box::new(session.turn_for(framed)));
+        }
+    }
+}
+
+pub(super) fn decode(encoded: Bytes) -> Result<v1::Message, Refusal> {
+    v1::Message::decode(encoded).map_err(undecodable)
 }
 
 /// The bytes of a delivery can come from another node, so invalid ones end only this subscription.

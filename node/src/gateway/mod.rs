@@ -11,6 +11,7 @@ mod batch;
 mod deliveries;
 mod grpc;
 mod http;
+mod metered;
 mod mqtt;
 mod position;
 mod retry_key;
@@ -36,7 +37,7 @@ pub use self::http::{JsonMessage, json_of_job, json_of_message, message_of_json}
 use self::mqtt::Proof;
 use self::sniff::{Replayed, Sniffed, sniff};
 use crate::config::NodeConfig;
-use crate::memory::clients::{Charge, Purpose};
+use crate::memory::account::{Charge, Purpose};
 use crate::threads::deferred_while;
 use crate::worker::{Connection, Gateway, Protocol};
 
@@ -85,10 +86,11 @@ impl ClientPort {
         protocol: Protocol,
         bytes: usize,
     ) -> Option<Room> {
-        stream.measure(connection.gauge());
+        stream.measure(connection.gauge(), connection.unsent());
         connection.note_protocol(protocol);
         connection.note_tls(stream.is_encrypted(), stream.client_name());
-        match connection.charge(Purpose::Connection, bytes + if stream.is_encrypted() { TLS_BYTES } else { 0 }) {
+        let tls_bytes = if stream.is_encrypted() { TLS_BYTES } else { 0 };
+        match connection.account().take(Purpose::Connection, bytes + tls_bytes) {
             Ok(charge) => Some(Room::Admitted(charge)),
             Err(refusal) => {
                 connection.refuse(refusal);

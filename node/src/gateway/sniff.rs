@@ -19,6 +19,7 @@ use tokio::net::TcpStream;
 use broky_net::handshakes::Handshakes;
 
 use crate::memory::process::{Intake, pressure};
+use crate::memory::unsent::{Debt, Unsent};
 use crate::threads::Movable;
 use crate::worker::Gauge;
 
@@ -31,6 +32,8 @@ const DISMISS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many bytes may wait in the kernel for a client. Without this limit, a hundred readers that never read fill the memory
 /// of a container. The window of HTTP/2 is no help, because the client chooses it.
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
+/// The data that TLS can buffer for a slow reader.
+const TLS_BUFFER_BYTES: usize = 32 << 10;
 
 /// When an HTTP/1 or MQTT client takes no byte for this long, it counts as gone. A quiet event stream sends bytes every 15 s.
 pub(super) const HTTP1_STALL_MAX: Duration = Duration::from_secs(45);
@@ -184,24 +187,41 @@ pub(crate) struct Replayed {
     /// The first bytes, as far as the server has not read them yet.
     unread: Bytes,
     has_new_member: Arc<AtomicBool>,
-    gauge: Option<Arc<Gauge>>,
+    meters: Option<(Arc<Gauge>, Arc<Unsent>)>,
+    /// The charge for the full buffers of the socket, while it takes no more bytes.
+    blocked: Option<Box<Debt>>,
     intake: Intake,
 }
 
 impl Replayed {
     fn new(stream: Stream, unread: Bytes) -> Self {
         let stream = Movable::new(stream);
-        Self { stream, unread, has_new_member: Arc::default(), gauge: None, intake: Intake::default() }
+        Self { stream, unread, has_new_member: Arc::default(), meters: None, blocked: None, intake: Intake::default() }
     }
 
     /// Counts all further bytes.
-    pub(super) fn measure(&mut self, gauge: Arc<Gauge>) {
-        self.gauge = Some(gauge);
+    pub(super) fn measure(&mut self, gauge: Arc<Gauge>, unsent: Arc<Unsent>) {
+        self.meters = Some((gauge, unsent));
     }
 
-    fn note_sent(&self, bytes: usize) -> usize {
-        self.gauge.iter().for_each(|gauge| gauge.note_sent(bytes));
-        bytes
+    /// The memory of the socket's buffers when they are full.
+    pub(super) fn buffer_bytes(&self) -> usize {
+        UNSENT_BYTES_MAX as usize + if self.is_encrypted() { TLS_BUFFER_BYTES } else { 0 }
+    }
+
+    #[inline]
+    fn note_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        let Some((gauge, unsent)) = &self.meters else { return written };
+        match written {
+            Poll::Ready(Ok(bytes)) => {
+                gauge.note_sent(bytes);
+                unsent.note_written(bytes);
+                self.blocked = None;
+            }
+            Poll::Pending if self.blocked.is_none() => self.blocked = Some(Box::new(unsent.owe(self.buffer_bytes()))),
+            Poll::Pending | Poll::Ready(Err(_)) => {}
+        }
+        written
     }
 
     /// Ready when the client has closed its side of the connection. A byte that arrives instead stays for the next read.
@@ -265,6 +285,16 @@ impl Replayed {
     }
 }
 
+impl Drop for Replayed {
+    /// After an orderly close, the kernel would keep the bytes of a stalled reader for minutes.
+    fn drop(&mut self) {
+        if self.blocked.is_some() {
+            // The call fails only for a broken socket, which keeps nothing.
+            let _ = self.stream.get().and_then(Stream::reset_on_close);
+        }
+    }
+}
+
 impl AsyncRead for Replayed {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         std::task::ready!(self.intake.poll_ready(cx, pressure()))?;
@@ -272,14 +302,15 @@ impl AsyncRead for Replayed {
         std::task::ready!(self.poll_bytes(cx, out))?;
         let bytes = room - out.remaining();
         self.intake.note_read(bytes);
-        self.gauge.iter().for_each(|gauge| gauge.note_received(bytes));
+        self.meters.iter().for_each(|(gauge, _)| gauge.note_received(bytes));
         Poll::Ready(Ok(()))
     }
 }
 
 impl AsyncWrite for Replayed {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes).map_ok(|count| self.note_sent(count))
+        let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.note_write(written)
     }
 
     fn poll_write_vectored(
@@ -287,7 +318,8 @@ impl AsyncWrite for Replayed {
         cx: &mut Context<'_>,
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, bytes).map_ok(|count| self.note_sent(count))
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bytes);
+        self.note_write(written)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -11,13 +11,14 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::deliveries::{Deliveries, Item};
-use crate::worker::Session;
+use crate::memory::account::Purpose;
+use crate::worker::{Session, is_costly};
 
 pub(super) const NO_VALUE: &str = "the key has no value in this partition";
 /// The request fails after this many heartbeats without a value: another node does not send its values.
 pub(super) const IDLE_HEARTBEATS_MAX: u8 = 15;
 
-/// Asks the key's leader, unless the answer may be stale.
+/// Asks the key's leader, unless the answer may be stale. A large value needs room for its answer.
 pub(super) async fn read_value(
     session: &Session,
     mut request: v1::ValueRequest,
@@ -29,7 +30,9 @@ pub(super) async fn read_value(
     if is_stale {
         return value_of_copy(session, request).await;
     }
-    decode(session.value(request).await?)
+    let response = session.value(request).await?;
+    let _charge = session.account().take(Purpose::Answer, response.len())?;
+    decode(if is_costly(&response, 1) { session.turn_for(response).await } else { response })
 }
 
 fn decode(response: Bytes) -> Result<Option<v1::Message>, Refusal> {

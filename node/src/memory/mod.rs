@@ -1,5 +1,6 @@
-//! The memory outside the shards: the limits of the machine, the charges of clients, and the guard of the whole process.
+//! The memory outside the shards: the limits of the machine, the account of clients, and the guard of the whole process.
 
-pub(crate) mod clients;
+pub(crate) mod account;
 pub(crate) mod limits;
 pub(crate) mod process;
+pub(crate) mod unsent;

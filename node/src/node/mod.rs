@@ -29,7 +29,7 @@ use crate::exchange::{Exchange, Workers};
 use crate::facts::Facts;
 use crate::gateway::{SILENT_BYTES, StandardServices};
 use crate::helpers::advertise::advertised;
-use crate::memory::clients::ClientMemory;
+use crate::memory::account::Account;
 use crate::node::shell::{Shell, Thread, budget};
 use crate::ready::Readiness;
 use crate::saved::{Saved, others_have_all, prepare_view, save};
@@ -113,12 +113,12 @@ impl Node {
         let control = runtime.block_on(launch)?;
         config.data_dir.as_deref().into_iter().for_each(Saved::keep_draft);
         saved.iter().for_each(|saved| saved.note_start(control.boot()));
-        let client_memory = ClientMemory::new(config.connection_bytes());
-        let client_port = Port::clients(client_memory.bytes_max / 4 / SILENT_BYTES);
+        let facts = Facts::open(config.data_dir.as_deref());
+        let account = Account::new(config.memory_bytes, config.connection_bytes(), facts.shortages.clone());
+        let client_port = Port::clients(account.connection_bytes_max() / 4 / SILENT_BYTES);
         let workers = Workers::default();
         let readiness = Arc::new(Readiness::new(control.clone(), config.tls.clone(), workers.clone()));
         let standard = StandardServices::new(readiness.clone()).map_err(system("the gRPC services"))?;
-        let facts = Facts::open(config.data_dir.as_deref());
         let exchange = Arc::new(Exchange::new(config.name.clone(), control.clone(), workers.clone(), facts.clone()));
         let (errands, errand_queue) = Errands::open();
         let admin = Admin {
@@ -128,7 +128,7 @@ impl Node {
             config: config.clone(),
             workers: workers.clone(),
             client_port: client_port.clone(),
-            client_memory: client_memory.clone(),
+            account: account.clone(),
             admin_port: Port::admin(),
             token_file: crate::admin::token::issue(&config, admin_address),
             started: Instant::now(),
@@ -144,7 +144,7 @@ impl Node {
             standard,
             workers: workers.clone(),
             client_port,
-            client_memory,
+            account,
             second_listener,
             data_connections,
             facts,

@@ -26,7 +26,7 @@ use crate::exchange::{Exchange, Workers};
 use crate::facts::{Facts, definitions};
 use crate::gateway::{ClientPort, StandardServices, serve_lobby};
 use crate::helpers::task::{AbortOnDrop, spawn};
-use crate::memory::clients::ClientMemory;
+use crate::memory::account::Account;
 use crate::memory::limits::MemoryLimit;
 use crate::memory::process::{Guard, note_transfer};
 use crate::node::accept::keep_accepting;
@@ -51,7 +51,7 @@ pub(crate) struct Shell {
     pub(crate) standard: StandardServices,
     pub(crate) workers: Workers,
     pub(crate) client_port: Arc<Port>,
-    pub(crate) client_memory: Arc<ClientMemory>,
+    pub(crate) account: Arc<Account>,
     /// The listener of `--mqtt-listen`, until the workers start.
     pub(crate) second_listener: Option<std::net::TcpListener>,
     pub(crate) data_connections: mpsc::UnboundedReceiver<DataConnection>,
@@ -276,7 +276,7 @@ impl Shell {
                 release,
                 self.config.threads().get().into(),
                 memory.clone(),
-                self.client_memory.clone(),
+                self.account.clone(),
                 self.facts.shortages.clone(),
             );
         }
@@ -328,7 +328,7 @@ impl Shell {
             serving: serving.clone(),
             stop_timeout: self.config.stop_timeout,
             in_transit: in_transit.clone(),
-            client_memory: self.client_memory.clone(),
+            account: self.account.clone(),
             message_bytes_max: self.config.message_bytes_max,
             inboxes: inboxes.to_vec(),
             topology: told.subscribe(),

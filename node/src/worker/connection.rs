@@ -14,15 +14,16 @@ use http::HeaderMap;
 use slab::Slab;
 use tokio::sync::{Mutex, watch};
 
+use super::decoding::Decoding;
 use super::label::{Label, Protocol, PublicId};
 use super::load::{Gauge, Load};
 use super::logins::Logins;
-use super::request_bytes::RequestBytes;
 use super::service::Service;
 use super::{OnDrop, Session, StopWatch, Worker, WorkerConfig};
 use crate::access::{Access, Credential, User};
 use crate::facts::shortages::Cause;
-use crate::memory::clients::{Charge, ClientMemory, Purpose};
+use crate::memory::account::{Account, Charge, Crowding, Purpose};
+use crate::memory::unsent::Unsent;
 use crate::threads::{Flag, Task, give_way, spawn};
 
 /// The memory of any call, as measured.
@@ -31,7 +32,7 @@ const CALL_BYTES: usize = 6 << 10;
 const VISITS_PER_STEP: usize = 64;
 
 /// Identifies a client connection of a worker.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct ConnectionId(usize);
 
 /// Speaks the protocols of clients. Each worker has one gateway, which runs among its tasks.
@@ -67,6 +68,7 @@ struct State {
     logging_in: Mutex<()>,
     label: AtomicRefCell<Label>,
     gauge: Arc<Gauge>,
+    unsent: Arc<Unsent>,
     /// Set when the node has sent a call of this connection away.
     is_dismissed: Flag,
     dismissal: AtomicWaker,
@@ -79,6 +81,7 @@ pub(super) struct Listed<'a> {
     pub(super) user: Option<&'a User>,
     pub(super) label: &'a Label,
     pub(super) gauge: &'a Gauge,
+    unsent: &'a Unsent,
 }
 
 /// The client connections of a worker, and the state that their calls share.
@@ -87,10 +90,9 @@ pub(super) struct Clients {
     /// The cluster map in the form that clients get.
     pub(crate) topology: watch::Receiver<TopologyResponse>,
     pub(super) service: Arc<Service>,
-    /// Counts the bytes of partly received gRPC messages against a limit.
-    pub(crate) incomplete: RequestBytes,
     pub(crate) access: Arc<Access>,
-    pub(super) memory: Arc<ClientMemory>,
+    pub(super) account: Arc<Account>,
+    pub(super) decoding: Decoding,
     pub(super) load: Arc<Load>,
 }
 
@@ -100,9 +102,9 @@ impl Clients {
             connections: AtomicRefCell::default(),
             topology: config.topology.clone(),
             service: Arc::default(),
-            incomplete: config.in_transit.incomplete.clone(),
             access: config.access.clone(),
-            memory: config.client_memory.clone(),
+            account: config.account.clone(),
+            decoding: Decoding::default(),
             load: Arc::default(),
         }
     }
@@ -130,6 +132,7 @@ impl Clients {
                     user: state.logins.borrow().latest(),
                     label: &state.label.borrow(),
                     gauge: &state.gauge,
+                    unsent: &state.unsent,
                 });
             }
         }
@@ -160,6 +163,20 @@ impl Clients {
         }
     }
 
+    /// Runs one round of [`Unsent::review`]. Returns whether it has closed a connection.
+    pub(super) async fn cut_slow_readers(&self, round: u64, crowding: Crowding) -> bool {
+        let mut has_cut = false;
+        let review = |Listed { id, address, unsent, .. }: Listed<'_>| {
+            if unsent.review(round, crowding) {
+                tracing::debug!(client = ?address, "a client is disconnected: it does not read its answers");
+                self.cut(id);
+                has_cut = true;
+            }
+        };
+        self.visit(review).await;
+        has_cut
+    }
+
     /// Closes a connection for an operator. Returns whether this worker has it.
     pub(super) async fn close(&self, wanted: PublicId) -> bool {
         let mut is_found = false;
@@ -187,6 +204,7 @@ impl Connection {
             logging_in: Mutex::default(),
             label: AtomicRefCell::new(Label::new()),
             gauge: Arc::new(Gauge::new(worker.clients.load.clone())),
+            unsent: Unsent::new(worker.clients.account.clone()),
             is_dismissed: Flag::default(),
             dismissal: AtomicWaker::new(),
         });
@@ -238,9 +256,12 @@ impl Connection {
         self.state.gauge.clone()
     }
 
-    /// Charges memory that the gateway needs for this connection.
-    pub(crate) fn charge(&self, purpose: Purpose, bytes: usize) -> Result<Charge, Refusal> {
-        self.worker.clients.memory.charge(purpose, bytes)
+    pub(crate) fn account(&self) -> &Arc<Account> {
+        &self.worker.clients.account
+    }
+
+    pub(crate) fn unsent(&self) -> Arc<Unsent> {
+        self.state.unsent.clone()
     }
 
     /// Rejects all calls of this connection.
@@ -274,7 +295,7 @@ impl Connection {
 
     async fn identify(&self, headers: &HeaderMap) -> Result<(Arc<User>, Charge), Refusal> {
         self.refusal.clone().map_or(Ok(()), Err)?;
-        let charge = self.charge(Purpose::Call, CALL_BYTES)?;
+        let charge = self.account().take(Purpose::Call, CALL_BYTES)?;
         let credential = self.credential(headers);
         let known = self.state.logins.borrow().find(&credential);
         let user = match known {
@@ -295,7 +316,7 @@ impl Connection {
         {
             let credential = Credential::Password(name.to_owned());
             self.state.logins.borrow_mut().add(credential.clone(), user.clone())?;
-            return Ok((self.session_of(user, self.charge(Purpose::Call, CALL_BYTES)?)?, credential));
+            return Ok((self.session_of(user, self.account().take(Purpose::Call, CALL_BYTES)?)?, credential));
         }
         Ok((self.session(headers).await?, self.credential(headers)))
     }

@@ -1,20 +1,23 @@
 //! The questions of a worker that other nodes must answer. The control thread asks them.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use broky_group::Starts;
 use broky_proto::id::NodeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-use super::{Sought, StreamProgress};
+use super::{LatestCalls, Sought, StreamProgress, Subscriber};
+use crate::helpers::task::lock;
 
 /// A node asks the others for responders this many times at once. So its clients cannot keep the control threads from their
 /// heartbeats.
 const SEARCHES_MAX: usize = 4;
 /// The same bound for the progress of streams at other nodes.
 const FORWARDS_MAX: usize = 32;
+/// An announcement has at most this many subscribers. It omits further ones.
+const ANNOUNCED_MAX: usize = 1 << 14;
 
 /// A request to the control thread. A worker has at most one open for each call of a client.
 pub(crate) enum Errand {
@@ -24,6 +27,8 @@ pub(crate) enum Errand {
     Responders(Sought, Instant, OwnedSemaphorePermit, oneshot::Sender<bool>),
     /// Pass the progress of streams to their nodes. The answer says whether all living ones have taken it.
     Progress(BTreeMap<NodeId, Vec<StreamProgress>>, OwnedSemaphorePermit, oneshot::Sender<bool>),
+    /// Take these calls, and announce them to all nodes. The workers add further calls until then.
+    Announce(Arc<Mutex<LatestCalls>>),
 }
 
 /// The workers' end of the queue of errands.
@@ -32,6 +37,7 @@ pub(crate) struct Errands {
     queue: mpsc::UnboundedSender<Errand>,
     searches: Arc<Semaphore>,
     forwards: Arc<Semaphore>,
+    unannounced: Arc<Mutex<LatestCalls>>,
 }
 
 impl Errands {
@@ -39,7 +45,7 @@ impl Errands {
         let (queue, errands) = mpsc::unbounded_channel();
         let searches = Arc::new(Semaphore::new(SEARCHES_MAX));
         let forwards = Arc::new(Semaphore::new(FORWARDS_MAX));
-        (Self { queue, searches, forwards }, errands)
+        (Self { queue, searches, forwards, unannounced: Arc::default() }, errands)
     }
 
     /// Whether no node has had a responder since a request has begun.
@@ -56,6 +62,17 @@ impl Errands {
         let (answer, answered) = oneshot::channel();
         self.send(Errand::Progress(reports, permit, answer));
         answered.await.unwrap_or(false)
+    }
+
+    /// See [`Errand::Announce`].
+    pub(super) fn announce_call(&self, subscriber: Subscriber, begun_ns: i64) {
+        let mut calls = lock(&self.unannounced);
+        if calls.is_empty() {
+            self.send(Errand::Announce(self.unannounced.clone()));
+        }
+        if calls.len() < ANNOUNCED_MAX {
+            calls.insert(subscriber.hash, begun_ns);
+        }
     }
 
     /// Passes an errand to the control thread. It is dropped when the node stops.

@@ -27,8 +27,8 @@ use super::search::{Search, Searched};
 use super::session::CopiesAsked;
 use super::slice::TimeSlice;
 use super::{
-    Connection, Gateway, Groups, Lag, LoadReport, MemberCall, PublicId, ReaderReport, Recovery, Selection, Sought,
-    StreamProgress, Worker,
+    Connection, Gateway, Groups, Lag, LatestCalls, LoadReport, MemberCall, PublicId, ReaderReport, Recovery, Selection,
+    Sought, StreamProgress, Worker,
 };
 use crate::helpers::latency::Timings;
 use crate::helpers::words::shutting_down;
@@ -67,6 +67,8 @@ pub(crate) enum ToWorker {
     CloseConnection(PublicId, oneshot::Sender<bool>),
     /// Record the progress of this worker's event streams.
     StreamProgress(Vec<StreamProgress>),
+    /// Forget the earlier calls of these subscribers.
+    LatestCalls(Arc<LatestCalls>),
     /// Report the parts that another worker's subscriptions have at this worker's shard.
     Parts(Question, oneshot::Sender<PartReports>),
     /// Report the counters of this worker.
@@ -143,6 +145,7 @@ pub(crate) struct Counts {
     pub mqtt: broky_mqtt::Stats,
     pub saved_size: broky_ring::disk::Size,
     pub stuck_vbuckets: Vec<broky_proto::id::VBucketId>,
+    pub silent_leaders: Vec<broky_proto::id::Member>,
 }
 
 /// The counters of a worker.
@@ -223,6 +226,7 @@ impl Worker {
                 ToWorker::Member(call) => Groups::of(self).serve(call),
                 ToWorker::MqttLink(call) => Mqtt::of(self).accept(call),
                 ToWorker::StreamProgress(reports) => StreamProgress::record(reports, &self.shard.read(), &self.readers),
+                ToWorker::LatestCalls(latest) => self.resumes.handle_calls(&latest),
                 // Sending an answer fails only when the asking task has timed out.
                 ToWorker::Parts(question, answer) => drop(answer.send(question.answer(&self.shard.read()))),
                 ToWorker::Stats(answer) => reply(answer, self.clone().stats()),
@@ -236,6 +240,7 @@ impl Worker {
                         mqtt,
                         saved_size,
                         stuck_vbuckets: shard.stuck_vbuckets(),
+                        silent_leaders: self.silent_leaders(),
                     });
                 }
                 ToWorker::Recovery(answer) => {
@@ -373,8 +378,8 @@ impl Worker {
         let mut limits = budget.limits();
         limits.extend([
             ("process", crate::memory::limits::process_limit_bytes(budget.limit_bytes(), 0) - budget.limit_bytes()),
-            ("arriving", self.clients.incomplete.max()),
-            ("waiting", self.pushes.bytes.waiting_max()),
+            ("arriving", self.clients.account.request_bytes_max()),
+            ("waiting", self.clients.account.waiting_bytes_max()),
             ("windows", self.peers.windows.bytes_max()),
         ]);
         limits
@@ -397,7 +402,7 @@ impl Worker {
             memory_used_bytes: shard.memory_used(),
             memory_limits: self.memory_limits(),
             memory_pinned_bytes: shard.pinned_bytes(),
-            inbound_bytes: self.clients.incomplete.total(),
+            inbound_bytes: self.clients.account.request_bytes(),
             window_bytes: self.peers.windows.used_bytes(),
             departures: self.peers.notices.departures(),
             lag,

@@ -16,7 +16,7 @@ use super::{FromWorker, Gateway, Groups, InTransit, SharedLinks, Worker};
 use crate::access::Access;
 use crate::allowances::Allowances;
 use crate::facts::Facts;
-use crate::memory::clients::ClientMemory;
+use crate::memory::account::Account;
 use crate::threads::{Task, spawn};
 
 /// The settings and channels of a worker.
@@ -25,8 +25,8 @@ pub(crate) struct WorkerConfig {
     pub shard: ShardConfig,
     /// The requests that the node's workers hold.
     pub in_transit: InTransit,
-    /// The memory of the node's client connections.
-    pub client_memory: Arc<ClientMemory>,
+    /// The memory that the node's clients cause.
+    pub account: Arc<Account>,
     /// The number of workers that may still have open calls. Each worker subtracts itself when the node stops.
     pub serving: Arc<AtomicUsize>,
     /// When the node stops, the worker waits at most this long for open calls to end.
@@ -95,6 +95,7 @@ pub(crate) async fn run(Start { config, shard, out, gateway, mut inbox }: Start<
         spawn(worker.clone().keep_aging_retries()),
         spawn(worker.clone().keep_giving_room()),
         spawn(worker.clone().keep_compacting()),
+        spawn(worker.clone().keep_closing_slow_readers()),
         spawn(worker.clone().keep_rerouting()),
         spawn(worker.clone().keep_noticing()),
         spawn(worker.clone().keep_ticking()),

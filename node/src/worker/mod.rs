@@ -17,9 +17,11 @@
 
 mod bulk;
 mod connection;
+mod decoding;
 mod errands;
 mod excerpt;
 mod groups;
+mod in_transit;
 mod inbox;
 mod inboxes;
 mod label;
@@ -36,9 +38,9 @@ mod publish;
 mod readers;
 mod records;
 mod recovery;
-mod request_bytes;
 mod requests;
 mod responders;
+mod resumes;
 mod retries;
 mod search;
 mod service;
@@ -65,9 +67,11 @@ pub(crate) use self::peer::peers::FromWorker;
 pub(crate) use self::peer::shared::SharedLinks;
 pub(crate) use self::retries::OlderRetries;
 pub(crate) use connection::{Connection, Gateway};
+pub(crate) use decoding::{QUICK_ELEMENTS_MAX, Turn, is_costly};
 pub(crate) use errands::{Errand, Errands};
 pub use excerpt::{Excerpt, FoundMessage};
 pub(crate) use groups::MemberCall;
+pub(crate) use in_transit::InTransit;
 pub(crate) use inbox::{Counts, HeldLog, Inbox, ToWorker, WorkerStats};
 pub(crate) use label::{Protocol, PublicId, client_name};
 pub(crate) use life::{Ended, Start, WorkerConfig, run};
@@ -76,13 +80,11 @@ pub(crate) use load::{Gauge, Selection};
 pub(crate) use progress::Lag;
 pub use progress::ReaderReport;
 pub(crate) use recovery::{Recovered, Recovery};
-pub(crate) use request_bytes::InTransit;
 pub(crate) use responders::{Sought, common_prefix};
+pub(crate) use resumes::{LatestCalls, Subscriber};
 pub(crate) use search::Search;
 pub(crate) use service::StopWatch;
-pub(crate) use session::{
-    Arrival, CallEnd, Held, Leave, Membership, MqttCall, PushCall, PushTurn, Session, SubscribeCall,
-};
+pub(crate) use session::{Arrival, CallEnd, Leave, Membership, MqttCall, PushCall, PushTurn, Session, SubscribeCall};
 pub(crate) use stream_progress::{StreamProgress, StreamTicket};
 
 use self::peer::forward::Forwards;
@@ -103,6 +105,7 @@ use readers::Readers;
 use recovery::Recoveries;
 use requests::Pushes;
 use responders::Departed;
+use resumes::Resumes;
 use surroundings::{Clock, Surroundings};
 
 /// The state of a worker.
@@ -112,6 +115,7 @@ struct Worker {
     clients: Clients,
     pushes: Pushes,
     readers: Readers,
+    resumes: Arc<Resumes>,
     openings: Arc<Openings>,
     peers: Arc<Peers>,
     replication: Replication,
@@ -142,6 +146,7 @@ impl Worker {
             clients: Clients::new(config),
             pushes: Pushes::new(config),
             readers: Readers::default(),
+            resumes: Resumes::new(),
             openings: config.in_transit.openings.clone(),
             peers,
             replication: Replication::default(),
@@ -233,7 +238,7 @@ impl Worker {
     fn dispatch(self: &Arc<Self>, mut effects: Box<Effects>) {
         let Effects { shard: outbox, woken_sources, answers, to_forwarders, forwards, .. } = &mut *effects;
         if !outbox.wake.is_empty() {
-            self.readers.wake(outbox.wake.drain(..));
+            self.readers.wake(&mut outbox.wake);
         }
         take_each(woken_sources, |ticket| match ticket {
             OwnerTicket::Group(ticket) => self.groups.polls.push(ticket),

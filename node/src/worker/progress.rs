@@ -40,6 +40,9 @@ pub struct ReaderReport {
     /// The time since the subscription opened.
     #[serde(default)]
     pub connected_seconds: f64,
+    /// The time since the last call of a subscriber that has stopped resuming. `None` while the subscriber has a call.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub absent_seconds: Option<f64>,
     /// The reader's next offset in the vbucket of the key that the operator asked about. `None` in a report that is not
     /// about one key.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -177,9 +180,8 @@ impl Survey<'_> {
         let now = now_unix_ns();
         let mut largest = Lag::default();
         let compare = |(id, backlog)| {
-            if self.readers.connection_of(id).is_some()
-                && let Some((messages_max, seconds_max)) = self.readers.look(id, |reader| reader.lag(&backlog, now))
-            {
+            let lag = self.readers.look(id, |reader| reader.is_subscriber().then(|| reader.lag(&backlog, now)));
+            if let Some((messages_max, seconds_max)) = lag.flatten() {
                 largest = largest.max(Lag { messages_max, seconds_max });
             }
         };
@@ -209,9 +211,10 @@ impl Survey<'_> {
                     key_partitions,
                     lag_messages,
                     lag_seconds,
-                    delivered_messages: reader.taken_of(backlog.sent_messages),
+                    delivered_messages: reader.delivered_of(backlog.sent_messages),
                     missed_messages,
                     connected_seconds: reader.opened.map_or(0.0, |opened| opened.elapsed().as_secs_f64()),
+                    absent_seconds: reader.absence.map(|(since, _)| since.elapsed().as_secs_f64()),
                     offset: offset.map(|offset| offset.0),
                 }
             })

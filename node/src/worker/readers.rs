@@ -2,14 +2,16 @@
 //!
 //! A sent message may wait for a long time in socket buffers and HTTP/2 windows, and should count as lag during that
 //! time. So a client can report how many messages its application has *taken* from the client library. Without such
-//! reports, a message counts as taken when the node has sent it.
+//! reports, a message counts as taken when the node has sent it, unless the subscriber [resumes regularly](super::resumes).
 
 use std::task::{Context, Waker};
 use std::time::Instant;
 
 use atomic_refcell::AtomicRefCell;
+use broky_proto::frame::PREFIX_LEN;
 use broky_proto::limits::NAME_BYTES_MAX;
 use broky_proto::v1::Progress;
+use broky_proto::wire::{Fields, stored_messages};
 use broky_shard::{ReaderId, Shard};
 use tokio::sync::Notify;
 
@@ -21,7 +23,7 @@ use crate::threads::Cell;
 #[derive(Default)]
 pub(super) struct Reader {
     waker: Option<Waker>,
-    /// The client's connection. `None` when the reader is another node or a consumer group.
+    /// The client's connection. `None` when the reader is another node, a consumer group, or absent.
     pub(super) connection: Option<ConnectionId>,
     pub(super) name: Box<str>,
     /// When the subscription opened. `None` marks an unused entry of `Readers::table`.
@@ -30,6 +32,10 @@ pub(super) struct Reader {
     taken: Option<Taken>,
     /// The subscription of an event stream, and the secret of its ticket.
     secret: Option<(ReaderId, u64)>,
+    /// Whether only the next call of the subscriber takes the messages of this one.
+    awaits_resume: bool,
+    /// When the call of such a subscriber ended, and the number of messages that it had got.
+    pub(super) absence: Option<(Instant, u64)>,
 }
 
 /// The progress that a client has reported.
@@ -96,10 +102,12 @@ impl Readers {
         self.table.borrow_mut().iter_mut().filter_map(|reader| reader.waker.take()).for_each(Waker::wake);
     }
 
-    /// Wakes the readers that wait for their next frame.
-    pub(super) fn wake(&self, ids: impl Iterator<Item = ReaderId>) {
+    /// Wakes the readers that wait for their next frame, and empties `ids`.
+    pub(super) fn wake(&self, ids: &mut Vec<ReaderId>) {
         let mut readers = self.table.borrow_mut();
-        for id in ids {
+        // Each turn ends with a write to each connection that it has served. So the readers of one connection run together.
+        ids.sort_by_key(|id| readers.get(id.index()).and_then(|reader| reader.connection));
+        for id in ids.drain(..) {
             if let Some(waker) = readers.get_mut(id.index()).and_then(|reader| reader.waker.take()) {
                 waker.wake();
             }
@@ -113,6 +121,22 @@ impl Readers {
     pub(super) fn set_secret(&self, id: ReaderId, secret: u64) {
         if let Some(reader) = self.table.borrow_mut().get_mut(id.index()) {
             reader.secret = Some((id, secret));
+        }
+    }
+
+    /// Counts all messages of a subscription as lag.
+    pub(super) fn await_resume(&self, id: ReaderId) {
+        if let Some(reader) = self.table.borrow_mut().get_mut(id.index()) {
+            reader.awaits_resume = true;
+            reader.taken = Some(Taken { messages: 0, ts_broker: 0, waiting_since: None });
+        }
+    }
+
+    /// Notes that a subscription has outlived its call.
+    pub(super) fn note_absent(&self, shard: &Shard, id: ReaderId) {
+        if let Some(reader) = self.table.borrow_mut().get_mut(id.index()) {
+            reader.connection = None;
+            reader.absence = Some((Instant::now(), shard.sent_messages(id)));
         }
     }
 
@@ -143,11 +167,13 @@ impl Readers {
 
     /// Call this after sending a frame to a subscriber. If the subscriber was caught up and now has unread messages,
     /// records the current time as the start of its lag.
-    pub(super) fn note_sent(&self, shard: &Shard, id: ReaderId) {
+    pub(super) fn note_sent(&self, shard: &Shard, id: ReaderId, frame: &[u8]) {
         let mut readers = self.table.borrow_mut();
-        let taken = readers.get_mut(id.index()).and_then(|reader| reader.taken.as_mut());
-        let Some(taken) = taken.filter(|taken| taken.waiting_since.is_none()) else { return };
-        if shard.sent_messages(id) > taken.messages {
+        let Some(Reader { taken: Some(taken), awaits_resume, .. }) = readers.get_mut(id.index()) else { return };
+        // The messages after a resume have already waited during earlier calls.
+        if *awaits_resume && let Some(stored) = stored_at(frame) {
+            taken.waiting_since = Some(taken.waiting_since.map_or(stored, |since| since.min(stored)));
+        } else if taken.waiting_since.is_none() && shard.sent_messages(id) > taken.messages {
             taken.waiting_since = Some(now_unix_ns());
         }
     }
@@ -160,8 +186,22 @@ impl Readers {
 
 impl Reader {
     /// Number of messages that the client's program has taken, of those that were sent.
-    pub(super) fn taken_of(&self, sent_messages: u64) -> u64 {
+    fn taken_of(&self, sent_messages: u64) -> u64 {
         self.taken.as_ref().map_or(sent_messages, |taken| taken.messages)
+    }
+
+    /// Number of messages that have reached the client, as far as the node knows.
+    pub(super) fn delivered_of(&self, sent_messages: u64) -> u64 {
+        match self.absence {
+            Some((_, delivered)) => delivered,
+            None if self.awaits_resume => sent_messages,
+            None => self.taken_of(sent_messages),
+        }
+    }
+
+    /// False for another node, and for a consumer group.
+    pub(super) fn is_subscriber(&self) -> bool {
+        self.connection.is_some() || self.absence.is_some()
     }
 
     /// How far the reader is behind: in messages, and in seconds.
@@ -176,6 +216,12 @@ impl Reader {
         let seconds = since.map_or(0.0, |since| now.saturating_sub(since).max(0) as f64 / 1e9);
         (backlog.unread_messages + waiting, seconds)
     }
+}
+
+/// When the first message of a framed delivery was stored, in Unix nanoseconds. `None` unless the delivery begins with a message.
+fn stored_at(frame: &[u8]) -> Option<i64> {
+    let (_, message) = stored_messages(frame.get(PREFIX_LEN..)?).next()?.ok()?;
+    Some(Fields::scan(message).ok()?.ts_broker)
 }
 
 #[cfg(test)]

@@ -16,11 +16,10 @@ use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
 
 use super::bulk::{Intake, Pacer, SmallTraffic};
-use super::request_bytes::RequestBytes;
-use super::{Gauge, Held, Worker, WorkerConfig, now_unix_ns};
+use super::{Gauge, Worker, WorkerConfig, now_unix_ns};
 use crate::access::User;
 use crate::helpers::latency::Timer;
-use crate::memory::process::Reservation;
+use crate::memory::account::{COVERED_BYTES, Charge, Purpose};
 use crate::threads::spawn;
 
 /// The task that waits for the outcome of a request.
@@ -35,8 +34,6 @@ pub(crate) struct Pushes {
     message_bytes_max: usize,
     /// Wakes the task that resends messages to new leaders.
     pub(super) rerouting: Notify,
-    /// Tracks and limits the total size of the requests that wait for an outcome from other shards or nodes.
-    pub(crate) bytes: RequestBytes,
     pub(super) small_traffic: SmallTraffic,
     pacer: Pacer,
     pub(super) timer: Timer,
@@ -55,7 +52,6 @@ impl Pushes {
         Self {
             message_bytes_max: config.message_bytes_max,
             rerouting: Notify::new(),
-            bytes: config.in_transit.waiting.clone(),
             small_traffic: config.in_transit.small_traffic.clone(),
             pacer: Pacer::new(config.in_transit.small_traffic.clone()),
             timer: Timer::default(),
@@ -117,13 +113,18 @@ impl Worker {
         }
         // An empty message takes two bytes, and its rejection or position takes many more.
         let answers = if push.want_positions { push.messages() } else { push.rejected.len() };
-        Held::check_room(&self.clients.incomplete, ANSWER_BYTES * answers, &self.facts.shortages)?;
+        let account = &self.clients.account;
+        account.check(Purpose::Request, ANSWER_BYTES * answers)?;
         let is_dense = request.len() < DENSE_BYTES * push.messages();
-        let reservation =
-            if is_dense { Reservation::new(ROUTED_BYTES * push.messages())? } else { Reservation::default() };
-        let rejections = Held::new(&self.clients.incomplete, ANSWER_BYTES * push.rejected.len(), reservation);
+        let routed_bytes = if is_dense { ROUTED_BYTES * push.messages() } else { 0 };
+        let rejected_bytes = ANSWER_BYTES * push.rejected.len();
+        let mut charges = None;
+        if routed_bytes + rejected_bytes > COVERED_BYTES {
+            let routed = account.take(Purpose::Decoding, routed_bytes)?;
+            charges = Some(Box::new([routed, account.force(Purpose::Request, rejected_bytes)]));
+        }
         let mut ticket = self.push_admitted(request, push, intake);
-        ticket._rejections = rejections;
+        ticket._charges = charges;
         Ok(ticket)
     }
 
@@ -209,7 +210,8 @@ pub(crate) struct PushTicket {
     /// Whether the client does not wait for the answer.
     pub(super) is_silent: bool,
     pub(super) proof: Proof,
-    _rejections: Held,
+    /// `None` for a usual request, whose bytes show its cost.
+    _charges: Option<Box<[Charge; 2]>>,
 }
 
 /// How a single call learns that its duplicates are really stored.
@@ -235,7 +237,7 @@ impl Proof {
 impl PushTicket {
     fn new(worker: &Arc<Worker>, id: RequestId, is_silent: bool) -> Self {
         let worker = worker.clone();
-        Self { worker, id, is_done: false, is_silent, proof: Proof::Unneeded, _rejections: Held::default() }
+        Self { worker, id, is_done: false, is_silent, proof: Proof::Unneeded, _charges: None }
     }
 
     /// Returns the outcome when it is complete. After that, every call returns `Pending`.

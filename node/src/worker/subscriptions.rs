@@ -13,6 +13,7 @@ use bytes::Bytes;
 use super::progress::Survey;
 use super::{ConnectionId, Worker};
 use crate::helpers::words::shutting_down;
+use crate::memory::account::{Purpose, copied_bytes};
 use crate::threads::defer;
 
 /// The next frame of a subscription, or the error that ends it. `None` after the last frame.
@@ -53,12 +54,15 @@ impl Worker {
     }
 
     /// The next frame for a subscription. When no frame is ready, the reader's task wakes as soon as there is one.
+    ///
+    /// A large copy without room ends the subscription, and its client resumes. The caller must charge a copy that it keeps.
     pub(crate) fn poll_subscription(&self, id: ReaderId, cx: &Context<'_>) -> Poll<Next> {
         let poll = self.shard.poll(|core, node| core.poll_subscription(node, id));
         self.resume_histories();
         match poll {
             delivery::Poll::Frame(frame) => {
-                self.readers.note_sent(&self.shard.read(), id);
+                self.clients.account.check(Purpose::Answer, copied_bytes(&frame))?;
+                self.readers.note_sent(&self.shard.read(), id, &frame);
                 return Poll::Ready(Some(Ok(frame)));
             }
             delivery::Poll::Done => return Poll::Ready(None),

@@ -8,8 +8,8 @@ use broky_host::worker::Runtime;
 use broky_proto::time::Timestamp;
 use broky_shard::{Post, ShardId};
 
-use super::request_bytes::RequestBytes;
 use super::{Inboxes, ToWorker, WorkerConfig, now_unix_ns};
+use crate::memory::account::{Account, Charge, Purpose};
 use crate::threads::task_time;
 
 /// A worker's monotonic clock. Its initial value is 24 hours, so that subtracting a long period does not underflow.
@@ -23,7 +23,9 @@ pub(super) struct Surroundings {
     clock: Clock,
     cluster_time: Arc<ClusterTime>,
     inboxes: Inboxes,
-    waiting: RequestBytes,
+    account: Arc<Account>,
+    /// The pushes of this worker that wait for other shards or nodes.
+    waiting: Charge,
 }
 
 impl Clock {
@@ -42,7 +44,8 @@ impl Surroundings {
             clock,
             cluster_time: config.cluster_time.clone(),
             inboxes: Inboxes::new(config),
-            waiting: config.in_transit.waiting.clone(),
+            account: config.account.clone(),
+            waiting: config.account.force(Purpose::Waiting, 0),
         }
     }
 }
@@ -68,10 +71,10 @@ impl Runtime for Surroundings {
     }
 
     fn may_wait(&self, bytes: usize) -> bool {
-        self.waiting.may_wait(bytes)
+        self.account.may_wait(bytes)
     }
 
     fn count_waiting(&mut self, bytes_before: usize, bytes: usize) {
-        self.waiting.resize(bytes_before, bytes);
+        self.waiting.resize(self.waiting.bytes() + bytes - bytes_before);
     }
 }

@@ -46,7 +46,7 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Arc<Worker> {
         serving: Arc::default(),
         stop_timeout: Duration::MAX,
         in_transit: InTransit::new(Budget::SHARD_BYTES_MIN),
-        client_memory: crate::memory::clients::ClientMemory::new(1 << 20),
+        account: crate::memory::account::Account::new(Budget::SHARD_BYTES_MIN, 1 << 20, Arc::default()),
         message_bytes_max: 1 << 20,
         inboxes: vec![crate::threads::mailbox::open().0],
         topology: watch::channel(TopologyResponse::default()).1,

@@ -9,8 +9,10 @@ use broky_proto::time::PushTime;
 use broky_replication::retry_window_step;
 use broky_shard::{IDLE_PERIOD, NOTICE_DELAY, Shard, TICK};
 
-use super::{Mqtt, Worker, now_unix_ns};
+use super::{Groups, Mqtt, Worker, now_unix_ns};
+use crate::facts::shortages::Cause;
 use crate::memory::process::Guard;
+use crate::memory::unsent::REVIEW_PERIOD;
 use crate::threads::give_way;
 
 /// In each period of this length, every subscription gets at least one frame from its node.
@@ -43,15 +45,30 @@ impl Worker {
         }
     }
 
-    /// Compacts the values whenever the process is short of memory.
+    /// Compacts the values and the jobs whenever the process is short of memory.
     pub(super) async fn keep_compacting(self: Arc<Self>) {
         let Some(guard) = Guard::get() else { return };
         let mut shortage = guard.watch_shortage();
         while shortage.changed().await.is_ok() {
-            while self.shard.write().compact_values() {
+            let mut moved_jobs = Vec::new();
+            while self.shard.write().compact_values(&mut moved_jobs) {
+                moved_jobs.drain(..).for_each(|key| Groups::of(&self).handle_moved(&key));
                 guard.check();
                 give_way().await;
             }
+        }
+    }
+
+    /// Closes the connections of slow readers while their answers take memory that other clients need.
+    pub(super) async fn keep_closing_slow_readers(self: Arc<Self>) {
+        for round in 0..u64::MAX {
+            self.clients.account.until_many_answers().await;
+            if let Some(crowding) = self.clients.account.crowding()
+                && self.clients.cut_slow_readers(round, crowding).await
+            {
+                self.facts.shortages.note(Cause::UnreadAnswers);
+            }
+            tokio::time::sleep(REVIEW_PERIOD).await;
         }
     }
 

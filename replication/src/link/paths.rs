@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 
 /// With more bytes in flight, a link leaves the shared path: 16 KiB. That is half of the smallest window, so a saturated link
 /// always does.
-const SHARED_BYTES_MAX: usize = 16 << 10;
+pub(super) const SHARED_BYTES_MAX: usize = 16 << 10;
 /// A link takes the shared path after this many frames in a row with at most half of these bytes in flight.
 const LIGHT_FRAMES_MIN: u32 = 4;
 

@@ -14,17 +14,22 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use broky_proto::block::{BlockSeq, Run};
 use broky_proto::data_v1::Committed;
 use broky_proto::id::{Member, Offset, VBucketCount, VBucketId};
+use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 
 use super::flow::{Flow, STALL_MAX, Sample};
+use super::paths::SHARED_BYTES_MAX;
 use super::strain::Strain;
 
 /// The usual size of a frame with data that a follower lacks from the past: 256 KiB.
 pub const CHUNK_BYTES_MAX: usize = 256 << 10;
+/// After this time without progress, the follower of a link joins no ISR. The link itself can get more time.
+const STUCK_AFTER: Duration = Duration::from_secs(2);
 
 /// The stage of a vbucket's replication on a link to a follower.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -118,6 +123,8 @@ struct SentFrame {
     /// The unacknowledged bytes before this frame, when it was sent.
     ahead_bytes: usize,
     is_catch_up: bool,
+    /// Whether the frame is small enough for the shared path.
+    is_light: bool,
     ends: Ends,
 }
 
@@ -364,12 +371,18 @@ impl Session {
     pub fn is_silent(&self, now: Timestamp) -> bool {
         let is_heard = now.since(self.node_heard_at) < self.flow.silence_max();
         let limit = match is_heard {
+            true if Bug::TrustOtherLinks.is_planted() => Duration::MAX,
             // No commit waits for these frames.
             true if self.in_flight.frames.iter().all(|frame| matches!(frame.ends, Ends::Nothing)) => STALL_MAX,
             true => self.flow.stall_max(),
             false => self.flow.silence_max(),
         };
         self.waits_since().is_some_and(|since| now.since(since.max(self.heard_at)) >= limit)
+    }
+
+    /// Whether the follower has shown no progress for [`STUCK_AFTER`], although a frame is unacknowledged.
+    pub fn is_stuck(&self, now: Timestamp) -> bool {
+        self.waits_since().is_some_and(|since| now.since(since.max(self.heard_at)) >= STUCK_AFTER)
     }
 
     /// Whether frames are in flight that the follower needs before a vbucket can reach its next stage.
@@ -414,6 +427,7 @@ impl Session {
             bytes,
             ahead_bytes: self.in_flight.bytes,
             is_catch_up,
+            is_light: self.in_flight.bytes + bytes <= SHARED_BYTES_MAX,
             ends,
         });
         self.last_sent = now;
@@ -427,6 +441,11 @@ impl Session {
     pub fn handle_ack(&mut self, now: Timestamp, seq: u64, mut holds: impl FnMut(VBucketId, Offset)) -> bool {
         if seq >= self.next_seq {
             return false;
+        }
+        // The follower only reports arriving bytes. They may belong to later frames on the link's own connection, which
+        // wait for a light frame on a stalled shared one.
+        if seq <= self.acknowledged && self.in_flight.frames.front().is_some_and(|oldest| oldest.is_light) {
+            return true;
         }
         self.acknowledged = self.acknowledged.max(seq);
         self.values.retain(|_, values| !matches!(values, OlderValues::Sent(sent) if *sent <= seq));
@@ -476,5 +495,33 @@ impl Session {
     pub fn catch_up_room(&self) -> Option<usize> {
         let bytes_max = self.flow.catch_up_bytes_max();
         (self.in_flight.catch_up_bytes < bytes_max).then(|| bytes_max.min(CHUNK_BYTES_MAX))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use broky_proto::id::{Incarnation, NodeId};
+
+    use super::*;
+
+    /// Whether a link is stuck and silent after 3 s in which the follower reports bytes, but acknowledges no frame.
+    fn after_reports(oldest_bytes: usize) -> (bool, bool) {
+        let mut now = Timestamp::default();
+        let member = Member { node: NodeId(1), incarnation: Incarnation(1) };
+        let mut session = Session::new(member, VBucketCount::DEFAULT, now, 1 << 20);
+        session.send(now, oldest_bytes, false, Ends::Offsets(Vec::new()));
+        for _ in 0..12 {
+            now = now.plus(Duration::from_millis(250));
+            session.send(now, 20_000, false, Ends::Offsets(Vec::new()));
+            session.node_heard_at = now;
+            assert!(session.handle_ack(now, 0, |_, _| {}));
+        }
+        (session.is_stuck(now), session.is_silent(now))
+    }
+
+    #[test]
+    fn arriving_bytes_are_progress_only_for_a_frame_that_is_too_large_for_the_shared_path() {
+        assert_eq!(after_reports(SHARED_BYTES_MAX), (true, true));
+        assert_eq!(after_reports(SHARED_BYTES_MAX + 1), (false, false));
     }
 }

@@ -106,6 +106,7 @@ impl Args {
             Worlds::Small => Options::small(seed),
             Worlds::Large => Options::of(seed),
             Worlds::Unequal => Options::small(seed).with_hoard(),
+            Worlds::Blocked => Options::small(seed).with_blocks(),
         };
         self.set.iter().try_for_each(|assignment| options.set(assignment)).map(|()| options)
     }
@@ -122,6 +123,8 @@ enum Worlds {
     Large,
     /// Small worlds with one small node, and values that outgrow it.
     Unequal,
+    /// Small worlds with firewall rules and wrong MTUs.
+    Blocked,
 }
 
 /// A judge, which decides whether a run passes.

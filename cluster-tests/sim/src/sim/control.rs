@@ -8,6 +8,7 @@ use broky_proto::id::{MapVersion, Member};
 use broky_ring::map::MapDiff;
 use broky_shard::TICK;
 
+use super::blocks::{Passage, Scope};
 use super::inbox::{Sender, ToWorker};
 use super::metadata::{BEAT, WATCH};
 use super::network::Place;
@@ -187,7 +188,8 @@ impl World {
         let Some(peer) = process.rounds.next_peer(&peers) else { return };
         let (there, back) = ((Place::Node(at), Place::Node(peer)), (Place::Node(peer), Place::Node(at)));
         let is_heard = self.network.passes(there.0, there.1) && self.network.passes(back.0, back.1);
-        if !is_heard || !self.nodes[peer].is_at_work() {
+        let is_blocked = self.network.passage(there, Scope::PeerPort) != Passage::All;
+        if !is_heard || is_blocked || !self.nodes[peer].is_at_work() {
             return;
         }
         let version = |at: usize| self.nodes[at].process.as_ref().map(|process| process.map.version());
@@ -277,7 +279,7 @@ impl World {
         self.watch_voters();
         let decisions = self.metadata.decisions;
         self.restore_settings();
-        self.metadata.watch(now);
+        self.metadata.watch(now, !self.network.blocks.is_empty());
         self.remove_dead_node();
         if self.metadata.decisions > decisions {
             self.note_decisions();

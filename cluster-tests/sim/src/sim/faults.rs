@@ -6,6 +6,7 @@ use broky_proto::id::{Member, NodeId};
 use broky_ring::map::Liveness;
 use broky_ring::member::Copies;
 
+use super::blocks::{Block, NOTICE_MAX};
 use super::network::Place;
 use super::rng::Rng;
 use super::streams::{Side, StreamId};
@@ -49,6 +50,11 @@ pub(super) enum Fault {
     Sick,
     /// One of those stalls.
     Freeze(usize),
+    /// A firewall rule or a wrong MTU at one node.
+    Block,
+    /// The control plane notices this block, if it can.
+    Notice(Block),
+    Unblock(Block),
 }
 
 impl Fault {
@@ -71,6 +77,7 @@ impl Fault {
             Self::Power => "power",
             Self::Majority | Self::Spare(_) => "majority",
             Self::Sick | Self::Freeze(_) => "sick",
+            Self::Block | Self::Notice(_) | Self::Unblock(_) => "block",
         }
     }
 
@@ -99,6 +106,9 @@ impl Fault {
             Self::Spare(at) => 21 | (at as u64) << 8,
             Self::Sick => 22,
             Self::Freeze(at) => 23 | (at as u64) << 8,
+            Self::Block => 24,
+            Self::Notice(block) => 25 | (block.node as u64) << 8,
+            Self::Unblock(block) => 26 | (block.node as u64) << 8,
         }
     }
 }
@@ -112,13 +122,20 @@ pub(super) struct Nemesis {
     rng: Rng,
     /// Whether the faults are over. Then producers create no new messages.
     pub(super) is_calm: bool,
+    /// Whether the lasting blocks are in force. Their rules assume that no other fault delays a push.
+    pub(super) has_only_blocks: bool,
     /// Whether the faults are over, and the control plane has yet to undo the operator's changes.
     has_settings_to_restore: bool,
 }
 
 impl Nemesis {
     pub(super) fn new(seed: u64) -> Self {
-        Self { rng: Rng::stream(seed, "faults"), is_calm: false, has_settings_to_restore: false }
+        Self {
+            rng: Rng::stream(seed, "faults"),
+            is_calm: false,
+            has_only_blocks: false,
+            has_settings_to_restore: false,
+        }
     }
 }
 
@@ -142,6 +159,7 @@ impl World {
             Fault::Power,
             Fault::Majority,
             Fault::Sick,
+            Fault::Block,
         ] {
             self.strike_later(fault);
         }
@@ -166,7 +184,8 @@ impl World {
             Fault::Power => options.power_every_ms,
             Fault::Majority => options.majority_every_ms,
             Fault::Sick => options.sick_every_ms,
-            Fault::Spare(_) | Fault::Freeze(_) => 0,
+            Fault::Block => options.block_every_ms,
+            Fault::Spare(_) | Fault::Freeze(_) | Fault::Notice(_) | Fault::Unblock(_) => 0,
             Fault::Restart(_) | Fault::Resume(_) | Fault::EndStall(_) | Fault::CutWay(..) | Fault::ClogWay(..) => 0,
         };
         if every > 0 {
@@ -242,8 +261,20 @@ impl World {
                 self.spread_sickness(rng, node, &running);
             }
             Fault::Freeze(at) => self.pause_node(at),
+            Fault::Block => self.block_for_a_while(node),
+            Fault::Notice(block) => self.notice_block(block),
+            Fault::Unblock(_) => {}
             Fault::Restart(_) | Fault::Resume(_) | Fault::EndStall(_) | Fault::CutWay(..) | Fault::ClogWay(..) => {}
         }
+    }
+
+    fn block_for_a_while(&mut self, node: usize) {
+        let block = Block::draw(&mut self.nemesis.rng, node);
+        self.begin_block(block);
+        let wait = self.nemesis.rng.within(Duration::ZERO, NOTICE_MAX);
+        self.schedule.after(wait, Event::Fault(Fault::Notice(block)));
+        let wait = self.lasting(Duration::from_secs(5));
+        self.schedule.after(wait, Event::Mend(Fault::Unblock(block)));
     }
 
     /// Ends the process of `node`, and about half of the other `running` ones.
@@ -298,6 +329,10 @@ impl World {
     }
 
     fn record_strike(&mut self, fault: Fault, node: usize) {
+        // A block has its own records.
+        if matches!(fault, Fault::Block | Fault::Notice(_)) {
+            return;
+        }
         let name = self.nodes[node].name.clone();
         let target = || match fault {
             Fault::Kill | Fault::Pause | Fault::Stall | Fault::Isolate => name,
@@ -414,6 +449,7 @@ impl World {
                 self.catch_up(|a, b| (a, b) == (from, to));
             }
             Fault::ClogWay(from, to) => self.network.unclog(from, to),
+            Fault::Unblock(block) => self.end_block(block),
             _ => {}
         }
     }

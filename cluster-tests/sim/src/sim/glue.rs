@@ -151,7 +151,7 @@ impl World {
                 self.send(stream, Side::Dialler, Item::Frame([outcome.head, outcome.body].concat().into()));
             }
         }
-        effects.forwards.into_iter().for_each(|(member, part)| self.forward(at, member, part));
+        effects.forwards.into_iter().for_each(|(member, part)| self.forward(at, member, part.encode()));
         // A caller may send its next request at once, which must not overtake the forwarded parts.
         effects.answers.into_iter().for_each(|answer| self.answer(at, answer));
         self.checks.coverage.overloads += u64::from(effects.has_refused);

@@ -12,6 +12,7 @@ use broky_replication::link::Path;
 use broky_shard::{HistoryId, InboundId, SessionId, UpstreamId};
 use prost::Message as _;
 
+use super::blocks::Passages;
 use super::frames::deframed;
 use super::network::Place;
 use super::streams::{Credit, End, Item, Kind, Party, Side, StreamId};
@@ -73,13 +74,17 @@ impl World {
     /// Lets a follower report that bytes arrive. `bytes` has those of an incomplete frame and those of a whole one. It is
     /// `None` for a frame of the shared connection, whose bytes the link does not count.
     fn count_arrival(&mut self, id: StreamId, side: Side, bytes: Option<(usize, usize)>) {
-        let Some(stream) = self.streams.get(id).filter(|_| side == Side::Listener) else { return };
+        // Acknowledgements are signs of life too. That matters only while one link to a node stalls, and others work.
+        let Some(stream) = self.streams.get(id).filter(|_| side == Side::Listener || !self.network.blocks.is_empty())
+        else {
+            return;
+        };
         let (&Kind::Replicate { inbound, .. }, Some(at)) = (&stream.kind, stream.end(side).worker) else { return };
         let now = self.clock(at);
-        if let Some(leader) = stream.end(Side::Dialler).worker.and_then(|from| self.nodes[from.node].member()) {
-            self.workers_of(at.node).for_each(|worker| self.worker_mut(worker).core.shard.note_heard(now, leader));
+        if let Some(sender) = stream.end(side.other()).worker.and_then(|from| self.nodes[from.node].member()) {
+            self.workers_of(at.node).for_each(|worker| self.worker_mut(worker).core.shard.note_heard(now, sender));
         }
-        let Some((part, frame)) = bytes else { return };
+        let Some((part, frame)) = bytes.filter(|_| side == Side::Listener) else { return };
         let end = self.streams.get_mut(id).unwrap().end_mut(side);
         end.received_bytes += frame as u64;
         if let Some(bytes) = end.arrivals.handle_bytes(now, end.received_bytes + part as u64) {
@@ -96,11 +101,17 @@ impl World {
         if !self.network.passes(from, place) || self.is_paused(stream.end(side)) {
             return;
         }
+        let passages = self.passages(stream);
+        let passes = |item: &Item| passages.admit(item);
         if !self.has_room(id, side) {
             return self.schedule.after(ROOM, Event::Arrive(id, side));
         }
-        let Some(item) = self.streams.get_mut(id).and_then(|stream| stream.end_mut(side).take(now)) else { return };
-        if self.streams.get(id).is_some_and(|stream| stream.end(side).has_arrived(now)) {
+        let item = self.streams.get_mut(id).and_then(|stream| stream.end_mut(side).take(now, passes));
+        if passages != Passages::OPEN {
+            self.watch_stall(id);
+        }
+        let Some(item) = item else { return };
+        if self.streams.get(id).is_some_and(|stream| stream.end(side).has_arrived(now, passes)) {
             self.schedule.at(now, Event::Arrive(id, side));
         }
         self.say(|| format!("{id:?} to {side:?} at {place:?}: {}", show(&item)));
@@ -405,15 +416,22 @@ impl World {
     /// Closes a connection from one side if a network partition still blocks the connection.
     pub(super) fn starve(&mut self, id: StreamId, side: Side) {
         let Some(stream) = self.streams.get(id) else { return };
-        let ((from, to), end) = (stream.way_to(side), stream.end(side).clone());
-        let is_starving = !self.network.passes(from, to) || !self.network.passes(to, from);
-        if !is_starving || !end.is_open || self.life_of(end.place) != end.life {
+        let (from, to) = stream.way_to(side);
+        if !self.network.connects(from, to) {
+            self.time_out(id, side, Event::Starve(id, side));
+        }
+    }
+
+    /// Closes a silent connection from one side. A paused worker gets the event `again` later instead.
+    pub(super) fn time_out(&mut self, id: StreamId, side: Side, again: Event) {
+        let end = self.streams.get(id).unwrap().end(side).clone();
+        if !end.is_open || self.life_of(end.place) != end.life {
             return;
         }
         if let Some(at) = end.worker
             && self.is_paused(&end)
         {
-            return self.nodes[at.node].deferred.push(Event::Starve(id, side));
+            return self.nodes[at.node].deferred.push(again);
         }
         self.close(id, side, true);
     }
@@ -526,7 +544,7 @@ impl World {
 }
 
 /// The time after which one side closes a connection that carries nothing.
-fn patience(side: Side) -> Duration {
+pub(super) fn patience(side: Side) -> Duration {
     match side {
         Side::Dialler => DIALLER_PATIENCE,
         Side::Listener => LISTENER_PATIENCE,

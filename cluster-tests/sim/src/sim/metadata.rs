@@ -18,6 +18,7 @@ use broky_ring::level::Level;
 use broky_ring::majority::SILENCE;
 use broky_ring::map::{ClusterMap, Liveness};
 use broky_ring::member::{Addresses, BootId, Copies, LogIndex, Zone};
+use broky_ring::resignations::Resignations;
 use broky_ring::state::{Bequest, ClusterState, MoveLimits};
 
 use super::options::Options;
@@ -32,8 +33,8 @@ const START: Duration = Duration::from_secs(1_800_000_000);
 pub(super) const BEAT: Duration = Duration::from_millis(250);
 /// The interval at which the control plane looks for silent processes, and moves copies and leaders between nodes.
 pub(super) const WATCH: Duration = Duration::from_millis(50);
-/// A real steward leaves each new leader alone for this time. The simulated one does so only after a loss, and so moves
-/// leaders more often.
+/// A real steward leaves each new leader alone for this time. The simulated one does so only after a loss and under a
+/// block, and so moves leaders more often.
 const RETURN: Duration = Duration::from_secs(3);
 
 /// The heartbeats of a process.
@@ -53,8 +54,10 @@ pub(super) struct Metadata {
     /// The entries of the newest raft group lie above this index.
     base: LogIndex,
     heard: BTreeMap<Member, Heard>,
-    /// When each epoch after a loss was first seen.
+    /// When each epoch after a loss or under a block was first seen.
     epochs: BTreeMap<(VBucketId, Epoch), Timestamp>,
+    /// They count only under a block.
+    resignations: Resignations,
     leaderless_until: Timestamp,
     boots: u64,
     /// The nodes whose machines an operator has declared gone, until the next re-founding.
@@ -77,6 +80,7 @@ impl Metadata {
             base: LogIndex::default(),
             heard: BTreeMap::new(),
             epochs: BTreeMap::new(),
+            resignations: Resignations::default(),
             leaderless_until: Timestamp::default(),
             boots: 0,
             gone: Vec::new(),
@@ -242,7 +246,7 @@ impl Metadata {
 
     /// Fences silent processes, and unfences processes with new heartbeats. Then takes the next steps to move copies
     /// and leaders between nodes.
-    pub(super) fn watch(&mut self, now: Timestamp) {
+    pub(super) fn watch(&mut self, now: Timestamp, has_blocks: bool) {
         if self.is_leaderless(now) {
             return;
         }
@@ -260,17 +264,23 @@ impl Metadata {
                 Liveness::Alive | Liveness::Fenced | Liveness::Evicted | Liveness::Left => {}
             }
         }
-        let unsettled = self.recovering(now);
+        let mut unsettled = self.unsettled(now, has_blocks);
+        if has_blocks {
+            self.resignations.handle_map(now, self.state.map());
+            unsettled.extend(self.resignations.paused(now, self.state.map()));
+        } else {
+            self.resignations = Resignations::default();
+        }
         for command in self.state.next_moves_around(MoveLimits::default(), &unsettled) {
             self.apply(command);
         }
     }
 
-    /// The vbuckets that have had a loss, and whose epoch is younger than [`RETURN`].
-    fn recovering(&mut self, now: Timestamp) -> BTreeSet<VBucketId> {
-        let lost = self.state.map().vbuckets().filter(|(_, vbucket)| vbucket.lineage > Lineage(0));
+    /// The vbuckets whose epoch is younger than [`RETURN`]. Without blocks, only those that have had a loss.
+    fn unsettled(&mut self, now: Timestamp, has_blocks: bool) -> BTreeSet<VBucketId> {
+        let watched = self.state.map().vbuckets().filter(|(_, vbucket)| has_blocks || vbucket.lineage > Lineage(0));
         let mut is_young = |id, epoch| now.since(*self.epochs.entry((id, epoch)).or_insert(now)) < RETURN;
-        lost.filter(|(id, vbucket)| is_young(*id, vbucket.epoch)).map(|(id, _)| id).collect()
+        watched.filter(|(id, vbucket)| is_young(*id, vbucket.epoch)).map(|(id, _)| id).collect()
     }
 
     /// Takes the next step to remove a node, as an operator would:

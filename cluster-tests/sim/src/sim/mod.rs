@@ -21,6 +21,7 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "what cannot be so ends the run, and is a finding")]
 
 mod accidents;
+mod blocks;
 #[cfg(test)]
 mod cases;
 mod census;
@@ -196,6 +197,9 @@ impl World {
         if !is_placed && self.output.failure.is_none() {
             let unrest = self.unrest_of_nodes().unwrap_or_default();
             self.fail("progress", format!("the cluster does not come to be: {unrest}"));
+        }
+        if self.options.lasting_blocks > 0 && self.output.failure.is_none() {
+            self.block_for_long();
         }
         self.begin_faults();
         self.step_fleet();

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use broky_proto::time::Timestamp;
 
+use super::blocks::{Block, Passage, Scope};
 use super::options::Options;
 use super::rng::Rng;
 use super::streams::StreamId;
@@ -50,6 +51,7 @@ pub(super) struct Network {
     mean: Duration,
     stalls_per_mille: u64,
     cut: BTreeSet<(Place, Place)>,
+    pub(super) blocks: Vec<Block>,
     /// The machines without power. No frame reaches or leaves them.
     pub(super) powerless: BTreeSet<Place>,
     /// The links that a fault slows down, each with its largest additional delay.
@@ -70,6 +72,7 @@ impl Network {
             mean: Duration::from_micros(options.delay_mean_us),
             stalls_per_mille: options.stalls_per_mille,
             cut: BTreeSet::new(),
+            blocks: Vec::new(),
             powerless: BTreeSet::new(),
             clogged: BTreeMap::new(),
             bytes_per_ms: options.link_bytes_per_ms,
@@ -118,6 +121,15 @@ impl Network {
         self.passes(one, other) && self.passes(other, one)
     }
 
+    /// The items that the blocks let through on a connection of this kind. `way` leads from its dialler to its listener.
+    pub(super) fn passage(&self, way: (Place, Place), kind: Scope) -> Passage {
+        let blocks = self.blocks.iter().filter(|block| block.concerns(way, kind));
+        blocks
+            .map(|block| if block.passes_small { Passage::Small } else { Passage::Nothing })
+            .min()
+            .unwrap_or(Passage::All)
+    }
+
     pub(super) fn cut(&mut self, from: Place, to: Place) {
         self.cut.insert((from, to));
     }
@@ -137,6 +149,7 @@ impl Network {
     /// Ends all faults.
     pub(super) fn heal(&mut self) {
         self.cut.clear();
+        self.blocks.clear();
         self.clogged.clear();
         self.stalls_per_mille = 0;
         self.bytes_per_ms = 0;

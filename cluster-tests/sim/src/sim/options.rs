@@ -167,6 +167,10 @@ pub struct Options {
     pub majority_every_ms: u64,
     /// The mean time between two periods in which nodes keep stalling, in milliseconds. With 0, nodes measure no stalls.
     pub sick_every_ms: u64,
+    /// The mean time between two firewall rules or wrong MTUs, in milliseconds. 0 means never.
+    pub block_every_ms: u64,
+    /// The number of such blocks that last for at least 20 s before the other faults begin. The cluster must commit meanwhile.
+    pub lasting_blocks: u64,
     /// With 1, small replication frames take a second path, as on the connection that two nodes share.
     pub shared_links: u64,
 }
@@ -280,6 +284,8 @@ impl Options {
             power_every_ms: 0,
             majority_every_ms: 0,
             sick_every_ms: 0,
+            block_every_ms: 0,
+            lasting_blocks: 0,
             shared_links: 1,
             indirect_per_mille: 600,
             link_bytes_per_ms: if is_narrow { of_links.between(20, 200) * if is_large { 20 } else { 1 } } else { 0 },
@@ -378,7 +384,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 74] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 76] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -453,6 +459,8 @@ impl Options {
             ("power_every_ms", &mut self.power_every_ms),
             ("majority_every_ms", &mut self.majority_every_ms),
             ("sick_every_ms", &mut self.sick_every_ms),
+            ("block_every_ms", &mut self.block_every_ms),
+            ("lasting_blocks", &mut self.lasting_blocks),
             ("shared_links", &mut self.shared_links),
         ]
     }
@@ -496,7 +504,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 75);
+        assert_eq!(options.to_string().split(' ').count(), 77);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

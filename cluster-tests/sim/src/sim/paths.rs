@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use broky_replication::link::{Path, PathChoice, PathMerge};
 use bytes::Bytes;
 
+use super::blocks::Passage;
 use super::streams::{Item, Kind, Side, StreamId};
 use super::world::World;
 
@@ -14,6 +15,8 @@ use super::world::World;
 #[derive(Clone, Default, Debug)]
 pub(super) struct Paths {
     choice: PathChoice,
+    /// Whether the shared connection has worked during this link. A link never begins to use a blocked one.
+    is_bound: bool,
     merge: PathMerge<Bytes>,
     /// The sent frames that the receiver has not handled.
     expected: VecDeque<Bytes>,
@@ -37,9 +40,11 @@ impl World {
             }
             Side::Dialler => (0, stream.end(Side::Listener).paths.merge.path() == Path::Shared),
         };
+        let can_bind = self.passages(stream).shared != Passage::Nothing;
         let paths = &mut self.streams.get_mut(id).unwrap().end_mut(to).paths;
+        paths.is_bound |= can_bind;
         paths.expected.push_back(frame.clone());
-        let (left, path) = paths.choice.choose(unacknowledged_bytes.max(frame.len()), may_share);
+        let (left, path) = paths.choice.choose(unacknowledged_bytes.max(frame.len()), may_share && paths.is_bound);
         for (path, frame) in left.map(|left| (left, Bytes::new())).into_iter().chain([(path, frame)]) {
             self.send(id, to, if path == Path::Own { Item::Frame(frame) } else { Item::Shared(frame) });
         }

@@ -39,7 +39,8 @@ impl World {
 
     /// Decides whether a node lacks the room for its next request. Overload is a fault like others, and ends with them.
     pub(super) fn draw_overload(&mut self) -> bool {
-        !self.nemesis.is_calm && self.rngs.overloads.chance(self.options.overload_per_mille)
+        let may_fail = !self.nemesis.is_calm && !self.nemesis.has_only_blocks;
+        may_fail && self.rngs.overloads.chance(self.options.overload_per_mille)
     }
 
     /// Handles a client's push request. Returns whether it is valid.

@@ -49,7 +49,7 @@ const SETTINGS: [Feature; 12] = [
 impl Options {
     /// The options of a seed in the default mixture: a large world when the seed ends in 9, and otherwise a small one.
     /// A quarter of both has stalling nodes, and a fifth has overloaded ones. About a tenth each has the crew, a fair queue, the
-    /// teams or a flood. A few small worlds have the hoard.
+    /// teams or a flood. A few small worlds have the hoard. A sixth of the worlds without a flood or the hoard has blocks.
     #[must_use]
     pub fn mixed(seed: u64) -> Self {
         let options = if seed % 10 == 9 { Self::of(seed) } else { Self::small(seed) };
@@ -71,6 +71,8 @@ impl Options {
         let options = if of_flood.chance(100) { options.with_flood(&mut of_flood) } else { options };
         let has_hoard = seed % 10 != 9 && options.flood_per_mille == 0 && Rng::stream(seed, "hoard options").chance(30);
         let options = if has_hoard { options.with_hoard() } else { options };
+        let has_blocks = !has_hoard && options.flood_per_mille == 0 && Rng::stream(seed, "has blocks").chance(170);
+        let options = if has_blocks { options.with_blocks() } else { options };
         let mut of_overload = Rng::stream(seed, "overload options");
         let overload_per_mille = if of_overload.chance(200) { of_overload.between(20, 300) } else { 0 };
         let options = Self { overload_per_mille, ..options };

@@ -143,6 +143,8 @@ pub(super) struct Stream {
     listener: End,
     /// Whether the dialler, which opened the connection, knows that the listener accepted it.
     pub(super) is_welcome: bool,
+    /// Whether a block has stalled the connection, and its time-outs are scheduled.
+    pub(super) has_stalled: bool,
     /// The number of frames that the listener has sent and the dialler has not read yet.
     pub(super) unread: u64,
     /// The credit of a subscription that has one.
@@ -213,15 +215,15 @@ impl End {
         at
     }
 
-    /// Removes and returns the next item, if it has arrived.
-    pub(super) fn take(&mut self, now: Timestamp) -> Option<Item> {
+    /// Removes and returns the next item, if it has arrived and `passes`.
+    pub(super) fn take(&mut self, now: Timestamp, passes: impl Fn(&Item) -> bool) -> Option<Item> {
         let mut inboxes = [&mut self.shared_inbox, &mut self.inbox].into_iter();
-        inboxes.find_map(|inbox| inbox.pop_front_if(|(at, _)| *at <= now)).map(|(_, item)| item)
+        inboxes.find_map(|inbox| inbox.pop_front_if(|(at, item)| *at <= now && passes(item))).map(|(_, item)| item)
     }
 
-    /// Whether the next item has arrived.
-    pub(super) fn has_arrived(&self, now: Timestamp) -> bool {
-        self.inbox.front().into_iter().chain(self.shared_inbox.front()).any(|(at, _)| *at <= now)
+    /// Whether the next item has arrived, and `is_meant`.
+    pub(super) fn has_arrived(&self, now: Timestamp, is_meant: impl Fn(&Item) -> bool) -> bool {
+        self.inbox.front().into_iter().chain(self.shared_inbox.front()).any(|(at, item)| *at <= now && is_meant(item))
     }
 
     /// Drops all frames in flight to this side, after a reset.
@@ -245,7 +247,10 @@ impl Streams {
         self.next += 1;
         let id = StreamId(self.next);
         let (dialler, listener) = (End::new(dialler.0, dialler.1), End::new(listener.0, listener.1));
-        self.all.insert(id, Stream { kind, dialler, listener, is_welcome: false, unread: 0, credit: None });
+        self.all.insert(
+            id,
+            Stream { kind, dialler, listener, is_welcome: false, has_stalled: false, unread: 0, credit: None },
+        );
         id
     }
 

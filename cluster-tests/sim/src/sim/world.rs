@@ -53,6 +53,8 @@ pub(super) enum Event {
     DialTimeout(StreamId),
     /// A connection times out: this side closes the connection if a network partition still blocks the link.
     Starve(StreamId, Side),
+    /// The same for a connection that a block has stalled.
+    Stall(StreamId, Side),
     /// The side that accepted a connection sends the frames that are ready.
     Pump(StreamId),
     /// A timer of a node's control thread fires.
@@ -305,6 +307,7 @@ impl World {
             Event::Arrive(id, side) => self.arrive(id, side),
             Event::DialTimeout(id) => self.give_up_dialling(id),
             Event::Starve(id, side) => self.starve(id, side),
+            Event::Stall(id, side) => self.time_out_stall(id, side),
             Event::Pump(id) => self.pump(id),
             Event::Node(at, life, timer) if self.is_for(at, life, || Event::Node(at, life, timer)) => {
                 self.handle_node_timer(at, timer);
@@ -422,6 +425,7 @@ fn facts(event: &Event) -> [u64; 4] {
         Event::Arrive(id, side) => [1, id.0, u64::from(*side == Side::Dialler), 0],
         Event::DialTimeout(id) => [2, id.0, 0, 0],
         Event::Starve(id, side) => [3, id.0, u64::from(*side == Side::Dialler), 0],
+        Event::Stall(id, side) => [42, id.0, u64::from(*side == Side::Dialler), 0],
         Event::Pump(id) => [4, id.0, 0, 0],
         Event::Node(at, life, timer) => [5, number(*at), *life, *timer as u64],
         Event::Worker(at, life, timer) => [18, at.code(), *life, timer_code(*timer)],

@@ -13,8 +13,8 @@ fn modules_of_control_import_only_lower_ones() {
 
 #[test]
 fn modules_of_group_import_only_lower_ones() {
-    let order = "pool clock options stats failure schedule pace members subscriptions record outbox jobs limit progress \
-                 handlers group catalog rounds coordinator";
+    let order = "pool clock options stats failure schedule pace throttle members subscriptions record outbox jobs limit \
+                 progress handlers group catalog rounds coordinator";
     assert_order("node/group/src", order.split_whitespace(), Tests::Checked);
 }
 

@@ -28,11 +28,17 @@ async fn neighbours_that_fill_the_node_cost_a_group_no_scheduled_job() {
     for name in ["a", "b", "c", "d", "e", "f"] {
         // The records of the jobs that the previous neighbour has dropped can still take the room.
         until("the neighbour exists", async || create(name).await, Result::is_ok).await.unwrap();
-        push(&client, (0..260).map(|_| job(name, 50_000))).await;
-        let has_saved = |it: &Value| it["received_messages"] == 260 && it["is_stored"] == true;
-        until("the neighbour has its jobs", async || report(&node, name).await, has_saved).await;
+        // The log could evict a larger burst before the group reads it.
+        for pushed in (52..=260).step_by(52) {
+            push(&client, (0..52).map(|_| job(name, 50_000))).await;
+            let has_read = |it: &Value| it["received_messages"] == pushed && it["is_stored"] == true;
+            until("the neighbour has its jobs", async || report(&node, name).await, has_read).await;
+        }
     }
     until_problem(&node, "f", "raise --memory").await;
+    // Backlogs stop at 45 % of the memory, and each group keeps a little room beyond that.
+    let share = async || node.metrics().await.get("broky_backlogs_bytes") / f64::from(64 << 20);
+    until("the groups stay within their room", share, |share| *share < 0.47).await;
     let mut member = join(&client, 1).await;
     for _ in 0..200 {
         push(&client, [job(QUEUE, 10_000)]).await;

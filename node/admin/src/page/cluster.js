@@ -117,7 +117,7 @@ function showSubscribers({ slowest, groups }) {
     ["Behind", (reader) => age(reader.lag_seconds)],
     ["Missed", (reader) => count(reader.missed_messages)],
     ["Patterns", (reader) => reader.patterns.join(" "), "text"],
-    ["Address", (reader) => reader.address ?? "", "text"],
+    ["Address", (reader) => reader.address ?? (reader.absent_seconds === undefined ? "" : "absent"), "text"],
     ["Node", (reader) => reader.node, "text"],
   ], slowest, behind ? "Only groups are behind: see above" : "No subscriber is behind");
 }

@@ -137,6 +137,7 @@ impl Delivery {
         // them and `next`. A later subscription that replays the log would not be notified of the hole: it ignores gaps
         // that were recorded before it opened.
         let log = self.feed.view(vbucket).log().anew_at(next);
+        self.feed.evicted.at_mut(vbucket).copied_from = next;
         self.end_readers_of_history(vbucket, wake);
         let since = self.feed.tail();
         let view = self.feed.view_mut(vbucket);

@@ -96,7 +96,7 @@ impl Delivery {
             }
             let first = match range.from {
                 None => view.log().start(),
-                Some(from) => self.feed.resume(*vbucket, (range.lineage, from), &mut gaps)?,
+                Some(from) => self.feed.resume(*vbucket, (range.lineage, from), key.patterns.iter(), &mut gaps)?,
             };
             let first = first.min(end);
             cursors.push(view.cursor(*vbucket, first));
@@ -150,7 +150,7 @@ impl Delivery {
             Some(Start::Resume(resume)) => {
                 self.info.check_cluster(resume)?;
                 resumed = cursors_of(resume)?;
-                Begin::resume(&self.feed, &resumed)?
+                Begin::resume(&self.feed, &resumed, self.interests.at(self.readers.at_mut(id).interest))?
             }
         };
         if !open.until.is_empty() {

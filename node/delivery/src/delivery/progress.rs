@@ -64,6 +64,12 @@ impl Delivery {
         self.readers.get(id).is_some_and(|subscription| subscription.is_live() && subscription.filling.is_none())
     }
 
+    /// Whether a subscription still gets its first data: retained values, or messages from another node's history.
+    #[must_use]
+    pub fn is_filling(&self, id: SubscriptionId) -> bool {
+        self.readers.get(id).is_some_and(|subscription| subscription.filling.is_some())
+    }
+
     /// The patterns and key_partitions of a subscription.
     #[must_use]
     pub fn interest(&self, id: SubscriptionId) -> Option<&InterestKey> {

@@ -10,6 +10,7 @@ use broky_proto::wire::stored_position;
 use super::Delivery;
 use crate::blocks::{ArenaId, Block, BlockSeq, Slot};
 use crate::evict::overtake;
+use crate::evicted::note_block;
 use crate::feed::{Feed, vbucket_of};
 use crate::holding::{Holding, Portion, for_each_portion, measure};
 use crate::matching::pieces_of;
@@ -46,6 +47,10 @@ impl Delivery {
         let mut spared: Vec<VBucketId> = vbuckets_of(slot).filter(is_spared).collect();
         spared.sort_unstable();
         if spared.len() < vbuckets_of(slot).count() {
+            // A relayed block omits messages.
+            if slot.kind != Kind::Relayed {
+                note_block(&mut self.feed.evicted, &slot.block, &spared);
+            }
             self.feed.blocks.evictions += 1;
             if self.feed.blocks.behind_floor <= seq {
                 overtake(seq, &spared, &mut self.feed, &mut self.readers, &self.interests);

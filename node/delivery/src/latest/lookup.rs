@@ -18,7 +18,7 @@ use broky_proto::vbucket_map::VBucketMap;
 use super::{Limits, SEEK_COST, VALUE_COST};
 use crate::interest::Interest;
 use crate::pattern::{Pattern, PatternKind};
-use crate::retained::{KeyRange, Location, Retained};
+use crate::retained::{KeyPlace, KeyRange, Location, Retained};
 
 /// The search for the candidates of one reader.
 #[derive(Debug)]
@@ -67,9 +67,8 @@ struct Ranges {
 struct Pass {
     /// The number of finished ranges.
     range: usize,
-    /// The first entry that the pass has not visited, when it has paused inside a range. The key is a copy, because a
-    /// slice would keep the memory of a removed value.
-    paused_at: Option<(Vec<u8>, Location)>,
+    /// The first entry that the pass has not visited, when it has paused inside a range.
+    paused_at: Option<KeyPlace>,
     /// The first candidates, in the reader's order.
     batch: BinaryHeap<Location>,
     /// The number of visited entries.
@@ -193,21 +192,21 @@ impl Pass {
     /// The keys of the current range that the pass has not visited.
     fn take_rest_of(&mut self, pattern: &Pattern) -> KeyRange {
         let prefix = pattern.literal_prefix();
-        let (first, location) = self.paused_at.take().unwrap_or_else(|| (prefix.to_vec(), Location::FIRST));
+        let first = self.paused_at.take().unwrap_or_else(|| KeyPlace::before(prefix));
         let end = if is_exact(pattern) { Some([prefix, &[0]].concat()) } else { after_prefix(prefix) };
-        KeyRange { first, location, end }
+        KeyRange { first, end }
     }
 
     /// Visits the entries of the current range, until they end or the poll has done enough work.
-    fn walk<'a, K: FnOnce() -> &'a [u8]>(
+    fn walk<P: FnOnce() -> KeyPlace>(
         &mut self,
-        entries: impl Iterator<Item = (K, Location)>,
+        entries: impl Iterator<Item = (P, Location)>,
         is_needed: impl Fn(Location) -> bool,
         limits: &mut Limits,
     ) {
-        for (key, location) in entries {
+        for (place, location) in entries {
             if limits.work == 0 {
-                self.paused_at = Some((key().to_vec(), location));
+                self.paused_at = Some(place());
                 return;
             }
             limits.spend(1);

@@ -8,8 +8,10 @@
 use std::sync::Arc;
 
 use broky_proto::id::{Offset, VBucketId};
+use broky_proto::system::group_of_jobs;
+use bytes::Bytes;
 
-use super::value::Keyed;
+use super::value::{Keyed, Named};
 use super::{FREED_PER_STEP, Location, Retained};
 
 /// Fewer freed bytes are not worth a pass.
@@ -33,7 +35,9 @@ impl Compaction {
 
 impl Retained {
     /// Takes one step of a pass that moves all values to new memory. Returns false when no pass is due.
-    pub fn compact(&mut self) -> bool {
+    ///
+    /// `moved_jobs` gets the keys of the records whose old memory a group's jobs still share. Tell their coordinator at once.
+    pub fn compact(&mut self, moved_jobs: &mut Vec<Bytes>) -> bool {
         if self.compaction.next.is_none() {
             if self.compaction.freed_bytes < FREED_BYTES_MIN.max(self.bytes() / 2) {
                 return false;
@@ -43,7 +47,7 @@ impl Retained {
         let mut copied_bytes = 0;
         for _ in 0..FREED_PER_STEP {
             let Some(location) = self.compaction.next.take().and_then(|next| self.first_from(next)) else { break };
-            copied_bytes += self.move_value(location);
+            copied_bytes += self.move_value(location, moved_jobs);
             self.compaction.next = Some(Location { offset: Offset(location.offset.0.saturating_add(1)), ..location });
             if copied_bytes >= STEP_BYTES {
                 break;
@@ -63,19 +67,24 @@ impl Retained {
     }
 
     /// Returns the copied bytes.
-    fn move_value(&mut self, location: Location) -> usize {
-        // Jobs and readers keep slices of a value. Its copy would free nothing.
-        if self.from(location.vbucket, location.offset).next().is_some_and(|(_, stored)| !stored.is_unique()) {
+    fn move_value(&mut self, location: Location, moved_jobs: &mut Vec<Bytes>) -> usize {
+        let values = self.values_mut(location.vbucket);
+        let Some(old) = values.by_offset.get_mut(&location.offset) else { unreachable!("{location:?} has no value") };
+        let is_shared = !old.stored.is_unique();
+        let has_jobs = group_of_jobs(old.key()).is_some();
+        if is_shared && has_jobs {
+            moved_jobs.push(Bytes::copy_from_slice(old.key()));
+        }
+        // Other holders keep their slices, so a copy would free nothing.
+        if is_shared && !has_jobs {
             return 0;
         }
-        let Some(old) = self.values_mut(location.vbucket).remove(location.offset) else {
-            unreachable!("{location:?} has no value")
-        };
         let new = Arc::new(old.copied());
         let bytes = new.stored.len();
-        self.by_key.remove(&Keyed { value: old, location });
-        self.extents.at_mut(location.vbucket).values -= 1;
-        self.insert(location, new);
+        *old = Arc::clone(&new);
+        values.by_identity.replace(Named { value: Arc::clone(&new), offset: location.offset });
+        let log = values.log;
+        self.by_key.replace(Keyed::new(new, log, location));
         bytes
     }
 }

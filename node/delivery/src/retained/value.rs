@@ -3,6 +3,7 @@
 //! All three indexes share one [`Value`], and their entries point to it. Slices of the key in each entry would make
 //! comparisons faster, but would need about 100 more bytes per value.
 
+use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
@@ -19,20 +20,41 @@ pub(crate) struct Location {
 
 /// A retained message. Values are compared only by key_partition, then by key.
 #[derive(Debug)]
-pub(super) struct Value {
+pub(crate) struct Value {
     /// The message, with its protobuf tag and length.
-    pub(super) stored: Bytes,
+    pub(crate) stored: Bytes,
     /// A range of `stored`. It equals `key` when the message has no key_partition.
     key_partition: Span,
     key: Span,
 }
 
-/// An entry of the index by key. Entries are ordered by key, then by location.
+/// An entry of a vbucket's index by key_partition and key. It has the order of its value.
+#[derive(Debug)]
+pub(super) struct Named {
+    pub(super) value: Arc<Value>,
+    /// A copy, so that a search can walk the index without loading each value.
+    pub(super) offset: Offset,
+}
+
+/// An entry of the index by key. Entries are ordered by key, then by log, then by key_partition.
 #[derive(Debug)]
 pub(super) struct Keyed {
     pub(super) value: Arc<Value>,
-    /// A copy, so that a search can walk the index without loading each value.
-    pub(super) location: Location,
+    log: LogNumber,
+    /// The location, as a copy like [`Named::offset`]. As two fields, it leaves room for `log`.
+    vbucket: VBucketId,
+    offset: Offset,
+}
+
+/// Tells the logs of a shard apart, also a discarded one from the next log of its vbucket.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub(super) struct LogNumber(u32);
+
+/// The place at which a walk through an index begins. The names are copies, because slices would keep a removed value in memory.
+#[derive(Debug)]
+pub(crate) struct KeyPlace {
+    name: Arc<Value>,
+    log: LogNumber,
 }
 
 impl Location {
@@ -62,11 +84,11 @@ impl Value {
         }
     }
 
-    pub(super) fn key_partition(&self) -> &[u8] {
+    pub(crate) fn key_partition(&self) -> &[u8] {
         self.key_partition.of(&self.stored)
     }
 
-    pub(super) fn key(&self) -> &[u8] {
+    pub(crate) fn key(&self) -> &[u8] {
         self.key.of(&self.stored)
     }
 }
@@ -91,16 +113,74 @@ impl PartialEq for Value {
 
 impl Eq for Value {}
 
+impl Borrow<Value> for Named {
+    fn borrow(&self) -> &Value {
+        &self.value
+    }
+}
+
+impl Ord for Named {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.value.cmp(&other.value)
+    }
+}
+
+impl PartialOrd for Named {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Named {
+    fn eq(&self, other: &Self) -> bool {
+        self.value == other.value
+    }
+}
+
+impl Eq for Named {}
+
+impl LogNumber {
+    /// Returns a new number.
+    pub(super) fn advance(&mut self) -> Self {
+        self.0 = self.0.wrapping_add(1);
+        *self
+    }
+}
+
+impl KeyPlace {
+    /// The place before all values with this key.
+    pub(crate) fn before(key: &[u8]) -> Self {
+        Self { name: Arc::new(Value::probe(&[], key)), log: LogNumber::default() }
+    }
+
+    pub(super) fn key(&self) -> &[u8] {
+        self.name.key()
+    }
+}
+
 impl Keyed {
+    pub(super) fn new(value: Arc<Value>, log: LogNumber, Location { vbucket, offset }: Location) -> Self {
+        Self { value, log, vbucket, offset }
+    }
+
     /// An entry without a message, to search the index with.
-    pub(super) fn probe(key: &[u8], location: Location) -> Self {
-        Self { value: Arc::new(Value::probe(&[], key)), location }
+    pub(super) fn probe(place: &KeyPlace) -> Self {
+        Self::new(Arc::clone(&place.name), place.log, Location::FIRST)
+    }
+
+    pub(super) fn location(&self) -> Location {
+        Location { vbucket: self.vbucket, offset: self.offset }
+    }
+
+    pub(super) fn place(&self) -> KeyPlace {
+        KeyPlace { name: Arc::new(Value::probe(self.value.key_partition(), self.value.key())), log: self.log }
     }
 }
 
 impl Ord for Keyed {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.value.key().cmp(other.value.key()).then_with(|| self.location.cmp(&other.location))
+        let by_key = self.value.key().cmp(other.value.key()).then(self.log.cmp(&other.log));
+        by_key.then_with(|| self.value.key_partition().cmp(other.value.key_partition()))
     }
 }
 

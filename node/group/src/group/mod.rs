@@ -32,6 +32,7 @@ use crate::progress::ProgressStore;
 use crate::record::{BacklogRecord, Progress, RecordError, Roster};
 use crate::stats::Stats;
 use crate::subscriptions::Subscriptions;
+use crate::throttle::Throttle;
 
 /// One consumer group. The [crate documentation](crate) describes how to run a group.
 pub struct Group {
@@ -39,6 +40,7 @@ pub struct Group {
     jobs: Jobs,
     limit: Limit,
     pace: Pace,
+    throttle: Throttle,
     progress: ProgressStore,
     options: Options,
     subscriptions: Subscriptions,
@@ -66,6 +68,7 @@ impl Group {
             jobs: Jobs::new(options.mode, options.fair),
             limit: Limit::default(),
             pace: Pace::default(),
+            throttle: Throttle::default(),
             progress: ProgressStore::new(clock),
             options,
             subscriptions: Subscriptions::default(),
@@ -167,11 +170,11 @@ impl Group {
         self.jobs.review_hold(now, &mut self.members);
         if !self.members.is_awaiting() {
             self.jobs.recall_for_priority(now, &self.members);
-            let is_deferred = self.jobs.defers_deliveries() || self.jobs.hold().is_some();
-            let Self { members, jobs, limit, pace, progress, options, clock, stats, .. } = self;
+            let is_deferred = self.jobs.defers_deliveries() || self.jobs.hold().is_some() || self.is_throttled();
+            let Self { members, jobs, limit, pace, throttle, progress, options, clock, stats, .. } = self;
             let mut life = Lifecycle::new(jobs, members, progress, stats, options, clock);
             if !is_deferred {
-                deliveries::deliver(&mut life, limit, pace, now, out);
+                throttle.note_delivered(now, deliveries::deliver(&mut life, limit, pace, now, out));
             }
             deliveries::send_dead_letters(&mut life, out);
         }
@@ -201,8 +204,9 @@ impl Group {
     pub fn next_timeout(&self) -> Option<Timestamp> {
         // A timer that the flush ignores would stay due, and the coordinator would spin.
         let is_awaiting = self.members.is_awaiting();
-        let delivers = !is_awaiting && self.jobs.hold().is_none();
+        let delivers = !is_awaiting && self.jobs.hold().is_none() && !self.is_throttled();
         let times = [
+            self.throttle.pause_end(),
             self.has_steps_left().then_some(self.clock.now),
             self.members.next_timeout(),
             self.members.waits_until().filter(|_| delivers),
@@ -226,6 +230,16 @@ impl Group {
             || self.jobs.hold() == Some(Hold::Sorting)
             || self.jobs.defers_deliveries()
             || self.jobs.has_expired(self.clock.cluster_ns)
+    }
+
+    /// Sets whether unread answers crowd the node. Call this before each flush.
+    pub(crate) fn set_crowded(&mut self, now: Timestamp, is_crowded: bool) {
+        self.throttle.refresh(now, is_crowded);
+    }
+
+    /// Whether a job can be waiting that the group delivers only after a short pause.
+    pub(crate) fn is_throttled(&self) -> bool {
+        self.throttle.pause_end().is_some()
     }
 
     /// Stops the deliveries until the next timeout, and makes that timeout due.
@@ -263,6 +277,7 @@ impl Group {
     /// [`Group::flush`] returns records for the caller to store. Call this method when all of them are committed.
     pub fn handle_stored(&mut self) {
         self.progress.handle_stored();
+        self.throttle.handle_stored();
     }
 
     /// Lets the saved messages of a chunk share the memory of its committed record, so that the node holds them once.

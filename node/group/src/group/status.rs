@@ -194,6 +194,11 @@ impl Group {
         self.jobs.heap_bytes()
     }
 
+    /// The part of the backlog that has left the heap, and is in no committed record yet.
+    pub(crate) fn uncommitted_bytes(&self) -> usize {
+        self.progress.uncommitted_bytes()
+    }
+
     /// The memory of the backlog's records at each replica.
     #[must_use]
     pub fn record_bytes(&self) -> usize {

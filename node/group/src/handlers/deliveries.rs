@@ -12,9 +12,17 @@ use crate::options::Mode;
 use crate::outbox::{Assignment, DeadLetter, DeadReason, Outbox};
 use crate::pace::Pace;
 use crate::pool::Key;
+use crate::throttle::Delivered;
 
 /// Delivers jobs until the members have no credit, or the group has no job or reaches a limit or its rate.
-pub(crate) fn deliver(life: &mut Lifecycle<'_>, limit: &Limit, pace: &mut Pace, now: Timestamp, out: &mut Outbox) {
+pub(crate) fn deliver(
+    life: &mut Lifecycle<'_>,
+    limit: &Limit,
+    pace: &mut Pace,
+    now: Timestamp,
+    out: &mut Outbox,
+) -> Delivered {
+    let mut delivered = Delivered::default();
     life.members.begin_deliveries(now);
     life.members.review_reservation(now, life.jobs.needs_idle_member());
     let (requested, committed) = life.progress.batches();
@@ -32,10 +40,17 @@ pub(crate) fn deliver(life: &mut Lifecycle<'_>, limit: &Limit, pace: &mut Pace, 
         }
         // The job may not be committed yet, and a deposed coordinator does not know whether it is cancelled.
         is_fenced |= life.jobs[key].is_enqueued && !Bug::UnfencedDelivery.is_planted();
+        let bytes = life.jobs[key].body_len();
         if life.members[member].is_taker() {
+            let earlier = life.stats.deliveries;
             lease(life, now, key, member, out);
+            // A full poll gets no lease, and the job stays for the next one.
+            let leased_bytes = if life.stats.deliveries > earlier { bytes } else { 0 };
+            delivered.leased_bytes += leased_bytes;
+            delivered.bytes += leased_bytes;
         } else {
             assign(life, now, key, member, out);
+            delivered.bytes += bytes;
         }
     }
     if let Some(rate) = life.options.rate
@@ -57,6 +72,7 @@ pub(crate) fn deliver(life: &mut Lifecycle<'_>, limit: &Limit, pace: &mut Pace, 
     for taken in life.members.pop_served_polls() {
         answer(life, taken, out);
     }
+    delivered
 }
 
 /// Asks the coordinator to push the new dead letters.

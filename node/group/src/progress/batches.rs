@@ -88,6 +88,12 @@ impl ProgressStore {
     /// Call this when all records of the latest batch are committed.
     pub(crate) fn handle_stored(&mut self) {
         self.is_storing = false;
+        self.storing_bytes = 0;
+    }
+
+    /// The size of the jobs that count as saved, and whose chunks are not committed yet.
+    pub(crate) fn uncommitted_bytes(&self) -> usize {
+        self.prepared.bytes + self.storing_bytes
     }
 
     /// Whether no record is outdated, and none waits for its commit.
@@ -223,6 +229,7 @@ impl ProgressStore {
             }
             self.save(&keys, jobs);
         }
+        self.storing_bytes = self.prepared.bytes;
         for _ in 0..2 {
             let keys = self.chunks.take_sparse();
             if !keys.is_empty() {

@@ -79,6 +79,8 @@ pub(crate) struct ProgressStore {
     cursors_at: Option<Timestamp>,
     /// Whether the coordinator is storing a batch of records. The next batch waits until this batch is committed.
     is_storing: bool,
+    /// The size of the newly saved jobs in that batch.
+    storing_bytes: usize,
     /// The earliest time at which the coordinator may store the next batch of records.
     next_at: Timestamp,
     /// The number of batches so far.

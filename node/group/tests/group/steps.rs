@@ -37,6 +37,9 @@ struct Node {
     values: BTreeMap<(Bytes, Bytes), Bytes>,
     demands: Demands,
     claims: BTreeMap<GroupName, usize>,
+    is_crowded: bool,
+    /// The memory of all groups, as the node counts it.
+    used_bytes: usize,
 }
 
 /// Commits each push at once.
@@ -56,6 +59,9 @@ struct Driver {
     /// The patterns and the offset of the latest resume.
     resumed: (Vec<Bytes>, u64),
     heap_bytes: usize,
+    saving_bytes: usize,
+    /// While this is `Some`, it collects the pushes instead.
+    uncommitted: Option<Vec<Action>>,
 }
 
 #[test]
@@ -104,6 +110,80 @@ fn deletion_lets_none_of_its_jobs_run() {
     let deletion = driver.call(JobsAction::Delete, JobsRequest { state, ..JobsRequest::default() });
     assert!(driver.take(1).is_empty());
     assert_eq!(driver.answer(deletion).unwrap().count, JOBS as u64);
+}
+
+#[test]
+fn jobs_release_the_old_memory_of_a_moved_record() {
+    let mut driver = Driver::with_jobs(Message::default());
+    let ((_, key), stored) = driver.node.values.iter_mut().find(|((_, key), _)| key.ends_with(b"/jobs/0")).unwrap();
+    let key = key.clone();
+    let old = std::mem::replace(stored, Bytes::copy_from_slice(stored));
+    assert!(!old.is_unique());
+    driver.coordinator.handle_moved(&driver.node, &key);
+    assert!(old.is_unique());
+    assert_eq!(driver.take(100).len(), JOBS);
+}
+
+#[test]
+fn crowded_node_delays_a_take_and_does_not_answer_that_no_job_waits() {
+    let mut driver = Driver::with_jobs(Message { payload: vec![0; 20_000].into(), ..Message::default() });
+    driver.node.is_crowded = true;
+    assert_eq!(driver.take(40).len(), 40);
+    let take = driver.call(JobsAction::Take, JobsRequest { max: 1, ..JobsRequest::default() });
+    driver.pass(SECOND / 20);
+    driver.run();
+    assert!(!driver.answers.contains_key(&take));
+    driver.pass(SECOND / 20);
+    assert_eq!(driver.answer(take).unwrap().jobs.len(), 1);
+    driver.node.is_crowded = false;
+    assert_eq!([driver.take(1).len(), driver.take(1).len()], [1, 1]);
+}
+
+#[test]
+fn slow_commit_does_not_collect_a_copy_of_the_jobs_for_each_taker() {
+    let mut driver = Driver::with_jobs(Message { payload: vec![0; 80_000].into(), ..Message::default() });
+    driver.uncommitted = Some(Vec::new());
+    let request = JobsRequest { max: 100, wait_ms: 60_000, ..JobsRequest::default() };
+    let takes = [(); 100].map(|()| driver.call(JobsAction::Take, request.clone()));
+    for _ in 0..90 {
+        driver.run();
+        driver.pass(SECOND / 10);
+    }
+    driver.uncommitted.take().unwrap().into_iter().for_each(|push| driver.carry_out(push));
+    driver.run();
+    let jobs: usize = takes.iter().filter_map(|take| Some(driver.answers.get(take)?.as_ref().ok()?.jobs.len())).sum();
+    assert!((JOBS..=4 * JOBS).contains(&jobs), "{jobs}");
+}
+
+#[test]
+fn jobs_that_wait_for_their_commit_do_not_raise_the_limit_of_their_queue() {
+    let mut driver = Driver::with_jobs(Message::default());
+    driver.uncommitted = Some(Vec::new());
+    let others_bytes = 3 * (MEMORY_BYTES / 3) / 20 * 9 - 10_000_000;
+    let message = Message { key: "q".into(), payload: vec![0; 900_000].into(), ..Message::default() };
+    let job = NewJob { message: Some(message), ..NewJob::default() };
+    let limits = [(); 2].map(|()| {
+        driver.call(JobsAction::Enqueue, JobsRequest { new_jobs: vec![job.clone()], ..JobsRequest::default() });
+        driver.run();
+        driver.node.used_bytes = others_bytes + driver.heap_bytes + driver.saving_bytes;
+        driver.pass(SECOND);
+        driver.run();
+        driver.coordinator.report_running(0, |_| 0)[0].backlog_max_bytes
+    });
+    assert!(limits.iter().all(|limit| (9_900_000..10_100_000).contains(limit)), "{limits:?}");
+    assert!(driver.saving_bytes > 800_000, "the other groups of the node can take the room of these jobs");
+    driver.uncommitted.take().unwrap().into_iter().for_each(|push| driver.carry_out(push));
+    driver.run();
+    assert_eq!(driver.saving_bytes, 0);
+}
+
+#[test]
+fn long_list_finishes_before_the_next_one_begins() {
+    let mut driver = Driver::with_jobs(Message::default());
+    (0..9).for_each(|_| driver.enqueue(1_000, Message::default()));
+    let lists = [(); 5].map(|()| driver.call(JobsAction::List, JobsRequest { max: 10_000, ..JobsRequest::default() }));
+    (0..2).for_each(|_| driver.step());
+    assert_eq!(lists.map(|list| driver.answers.contains_key(&list)), [true, false, false, false, false]);
 }
 
 #[test]
@@ -277,6 +357,8 @@ impl Driver {
             read: None,
             resumed: Default::default(),
             heap_bytes: 0,
+            saving_bytes: 0,
+            uncommitted: None,
         };
         driver.pass(SECOND);
         driver.enqueue(JOBS, message);
@@ -344,6 +426,9 @@ impl Driver {
     }
 
     fn carry_out(&mut self, action: Action) {
+        if let (Some(uncommitted), Action::Records(Records::Push(..))) = (&mut self.uncommitted, &action) {
+            return uncommitted.push(action);
+        }
         match action {
             Action::Respond(call, frame) | Action::Show(call, frame) => {
                 let response = ConsumeResponse::decode(&frame[PREFIX_LEN..]).unwrap();
@@ -368,6 +453,7 @@ impl Driver {
                 self.coordinator.handle_ends(&mut self.node, call, Ok(ends), &mut self.out);
             }
             Action::Records(Records::CountHeap(bytes)) => self.heap_bytes = bytes,
+            Action::CountSaving(bytes) => self.saving_bytes = bytes,
             Action::Claim(group, bytes) => _ = self.node.claims.insert(group, bytes),
             _ => {}
         }
@@ -402,6 +488,9 @@ impl Host for Node {
         let room = ShareRoom { user: 1, limit_bytes: SHARE_BYTES, used_bytes: self.claims.values().sum() };
         let own_bytes = self.claims.get(group).copied().unwrap_or_default();
         group.as_str().starts_with("own").then_some(GroupShare { name: "ann", bytes_max: SHARE_BYTES, room, own_bytes })
+    }
+    fn is_crowded(&self) -> bool {
+        self.is_crowded
     }
     fn patterns(&self) -> &dyn Patterns {
         self
@@ -462,6 +551,6 @@ impl ShardView for Node {
         self.values.get(&(key_partition, key))
     }
     fn room(&self) -> NodeRoom {
-        NodeRoom { memory_bytes: MEMORY_BYTES, share_bytes: MEMORY_BYTES / 3, used_bytes: 0, backlogs: 0 }
+        NodeRoom { memory_bytes: MEMORY_BYTES, share_bytes: MEMORY_BYTES / 3, used_bytes: self.used_bytes, backlogs: 0 }
     }
 }

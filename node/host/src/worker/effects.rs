@@ -3,7 +3,7 @@
 use broky_proto::id::Member;
 use broky_proto::time::Timestamp;
 use broky_proto::wire::Push;
-use broky_shard::{Frame, Outbox, Post, Reply, ShardId, Ticket};
+use broky_shard::{Frame, Outbox, Part, Post, Reply, ShardId, Ticket};
 use bytes::Bytes;
 
 use super::{OwnerTicket, RequestId};
@@ -50,8 +50,8 @@ pub struct Effects<Caller, Peer> {
     pub answers: Vec<Answer<Caller>>,
     /// Framed outcomes, for the nodes that have forwarded these requests.
     pub to_forwarders: Vec<(Peer, Frame)>,
-    /// Framed parts of requests, for the processes that lead their vbuckets. They must keep their order.
-    pub forwards: Vec<(Member, Bytes)>,
+    /// Parts of requests, for the processes that lead their vbuckets. They must keep their order.
+    pub forwards: Vec<(Member, Part)>,
     /// Messages wait in the router. Call [`Core::handle_timeout`](super::Core::handle_timeout) at the router's next timeout.
     pub is_rerouting: bool,
     /// The core has rejected messages, because the node had no room for their request.

@@ -16,8 +16,7 @@ use broky_proto::time::{PushTime, Timestamp};
 use broky_proto::wire::{Push, scan_push};
 use broky_records::Route;
 use broky_shard::{
-    Handed, Handling, Part, PartId, PartOutcome, PushSteps, Routed, Router, Shard, Target, Ticket, ValueLimit, Waits,
-    Whole,
+    Handed, Handling, PartId, PartOutcome, PushSteps, Routed, Router, Shard, Target, Ticket, ValueLimit, Waits, Whole,
 };
 use bytes::Bytes;
 
@@ -312,13 +311,13 @@ impl<Caller, Peer> Core<Caller, Peer> {
     fn send_parts(&mut self, runtime: &mut impl Runtime, out: &mut Effects<Caller, Peer>) {
         let home = self.shard.config().shard;
         let parts = &mut self.spare.routed.parts;
-        for Part { id, to, request, push } in parts.drain(..) {
-            match to {
+        for part in parts.drain(..) {
+            match part.to {
                 Target::Local => {
-                    let ticket = Ticket { home, waits: Waits::Part(id) };
-                    store(&mut self.shard, runtime, &request, &push, ticket, out);
+                    let ticket = Ticket { home, waits: Waits::Part(part.id) };
+                    store(&mut self.shard, runtime, &part.request, &part.push, ticket, out);
                 }
-                Target::Node(member) => out.forwards.push((member, forward::encode(id.0, &request, &push))),
+                Target::Node(member) => out.forwards.push((member, part)),
             }
         }
         parts.shrink_to(SPARE_ACTIONS_MAX);

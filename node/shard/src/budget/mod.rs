@@ -92,6 +92,7 @@ struct Account {
     oldest_evictable_ns: AtomicI64,
     group_bytes: AtomicUsize,
     backlogs: AtomicUsize,
+    saving_bytes: AtomicUsize,
     retained_bytes: AtomicUsize,
     promised_bytes: AtomicUsize,
     held_bytes: AtomicUsize,
@@ -329,9 +330,9 @@ impl Budget {
         self.common_bytes() / 2
     }
 
-    /// The memory above which shards evict blocks. With several shards, an eighth of the limit is the reserve.
+    /// The memory above which shards evict blocks. With several shards, an eighth of the fitting memory is the reserve.
     pub(crate) fn target_bytes(&self) -> usize {
-        if self.accounts.len() == 1 { self.limit_bytes } else { self.limit_bytes - self.limit_bytes / 8 }
+        if self.accounts.len() == 1 { self.limit_bytes } else { self.limit_bytes - self.fitting_bytes() / 8 }
     }
 
     /// The node may exceed its limit by so much while the shards spare messages in steps. One half is for new arenas, and the other for
@@ -406,7 +407,8 @@ impl Budget {
     fn smallest_room_bytes(&self, kept_bytes: usize) -> usize {
         let (limit, target) =
             self.smaller_bytes().map_or((self.limit_bytes, self.target_bytes()), |it| (it, it - it / 8));
-        target.saturating_sub(kept_bytes).max(limit.min(self.fitting_bytes()).div_ceil(8))
+        let lost_bytes = limit.saturating_sub(self.fitting_bytes());
+        target.saturating_sub(kept_bytes).saturating_sub(lost_bytes).max(limit.min(self.fitting_bytes()).div_ceil(8))
     }
 
     /// The limits of a node's pins. They may hold half of the history. The backlogs exceed their share by the pinned jobs at most,
@@ -523,6 +525,20 @@ impl Budget {
                 counter.store(value, Relaxed);
             }
         }
+    }
+
+    /// Sets the size of the jobs that the groups of a shard are saving. Their records are not committed yet.
+    pub fn set_saving_bytes(&self, shard: ShardId, bytes: usize) {
+        self.accounts
+            .get(usize::from(shard.0))
+            .into_iter()
+            .for_each(|account| account.saving_bytes.store(bytes, Relaxed));
+    }
+
+    /// The sum of [`Budget::set_saving_bytes`] over all shards.
+    #[must_use]
+    pub fn saving_bytes(&self) -> usize {
+        self.accounts.iter().map(|account| account.saving_bytes.load(Relaxed)).sum()
     }
 
     /// The memory of groups at the whole node, when the shard `me` has `own`.

@@ -1,6 +1,7 @@
 //! Decides when readers get history from other replicas, although this node is in sync.
 //!
 //! A node that has copied full logs evicts in the order of copying. So it can lack recent messages until its log is replaced.
+//! It also never learns the keys of the messages from before its copy, so only an older replica can refute their gap.
 //! When no other replica helps, readers get their gaps from the local log for a while.
 
 use std::collections::BTreeSet;
@@ -92,6 +93,7 @@ impl Copied {
     }
 
     fn publish(&self, delivery: &mut Delivery) {
-        delivery.set_recently_copied(self.stage != Stage::None && self.pause_slots == 0);
+        delivery.set_recently_copied(self.stage != Stage::None);
+        delivery.set_may_ask_replicas(self.pause_slots == 0);
     }
 }

@@ -11,6 +11,9 @@ use super::{FRAME_OVERHEAD, Leader, held, send_notice};
 use crate::ids::SessionId;
 use crate::outbox::Outbox;
 
+/// The nominal size of one vbucket in a `Begin` frame. A frame with many can need seconds on a slow link.
+const BEGIN_ENTRY_BYTES: usize = 32;
+
 impl Leader<'_> {
     /// Compares a follower's logs with the leader's, and sends the offsets at which the follower continues.
     pub(crate) fn handle_summaries(
@@ -135,7 +138,8 @@ impl Leader<'_> {
         // truncation, so send the notices first.
         send_notice(id, session, out);
         let offsets = begins.iter().map(|(vbucket, attachment)| (*vbucket, attachment.next())).collect();
-        let seq = session.send(now, FRAME_OVERHEAD, false, Ends::Offsets(offsets));
+        let bytes = FRAME_OVERHEAD.max(BEGIN_ENTRY_BYTES * begins.len());
+        let seq = session.send(now, bytes, false, Ends::Offsets(offsets));
         let member = session.member;
         for (vbucket, attachment) in begins {
             let stage = Stage::Behind { begun: seq, next: attachment.next(), turn: Turn::Waits };

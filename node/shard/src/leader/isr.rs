@@ -19,7 +19,7 @@
 //!
 //! Commits normally wait only for the ISR. Under constant load, a follower outside the ISR could thus always lack the
 //! newest commit, and never join. So when it lacks only blocks in flight, commits also wait for it, until the leader
-//! next reviews the ISR.
+//! next reviews the ISR. A follower whose link is stuck does not join, and commits do not wait for it.
 //!
 //! **Resigning.** A leader never shrinks the ISR below `min_isr`, but offers to resign instead. The leader itself may
 //! be the isolated node, and then the other replicas can still commit under a new leader.
@@ -77,6 +77,7 @@ impl Leader<'_> {
         }
         self.leading.pace.handle_tick();
         self.note_absent_followers();
+        self.note_waiting_commits();
     }
 
     /// Does the periodic work on one link: renews its rate limit for catch-up, pings, and asks for log ends again.
@@ -259,7 +260,10 @@ impl Leader<'_> {
             unreachable!("the map names this shard as the leader of vbucket {vbucket}, but its replica does not lead");
         };
         let is_outside = |(_, member): &&(SessionId, Member)| !leader.isr().members.contains(member);
-        let is_synced = |id: &SessionId| self.leading.session(*id).is_synced(vbucket);
+        let is_synced = |id: &SessionId| {
+            let session = self.leading.session(*id);
+            session.is_synced(vbucket) && !session.is_stuck(self.now)
+        };
         findings.joining.extend(candidates.iter().filter(is_outside).map(|(id, _)| *id));
         let synced = candidates.iter().filter(is_outside).filter(|(id, _)| is_synced(id)).map(|(_, member)| *member);
         let (joins, awaited): (Vec<Member>, Vec<Member>) =

@@ -14,6 +14,7 @@ mod producers;
 mod read;
 mod recovery;
 mod strain;
+mod stuck;
 mod values;
 
 use std::collections::BTreeMap;
@@ -81,6 +82,7 @@ pub(crate) struct Leading {
     /// The led vbuckets with copies that the steward may drop only after a release.
     releases: BTreeMap<VBucketId, recovery::Release>,
     pub(crate) reads: Reads,
+    waits: stuck::Waits,
 }
 
 /// Replicates the vbuckets that a shard leads. Borrows only the necessary components of [`crate::Shard`].
@@ -168,10 +170,6 @@ impl Leading {
     /// Whether a follower that gets the new messages of a vbucket has no room for new producers and retry keys.
     pub(crate) fn lacks_retry_room_for(&self, vbucket: VBucketId) -> bool {
         self.full_of_retries.iter().filter_map(|id| self.sessions.get(id)).any(|it| it.stage(vbucket).is_live())
-    }
-
-    pub(crate) fn is_out_of_sync(&self, member: Member) -> bool {
-        self.followers.is_leaving(member)
     }
 
     pub(crate) fn has_full_follower(&self) -> bool {

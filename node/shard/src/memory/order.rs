@@ -35,6 +35,8 @@ const CHEAP_CENSUS_BYTES_PER_VBUCKET: usize = 8 << 10;
 const SAVED_ALLOWANCE_BYTES_MAX: usize = 512 << 10;
 /// Taking a block out of the feed is as much work as visiting so many entries.
 const ENTRIES_PER_BLOCK: usize = 4;
+/// Noting the keys of so many evicted messages is as much work as visiting one entry.
+const MESSAGES_PER_ENTRY: usize = 4;
 /// A longer step of the clock makes the census stale. It exceeds the time between two heartbeats.
 const TIME_JUMP_NS: u64 = 400_000_000;
 
@@ -305,6 +307,7 @@ impl Evictor<'_> {
         if *kind == Kind::Relayed {
             return;
         }
+        self.order.work.count_entries(*evicted_messages as usize / MESSAGES_PER_ENTRY);
         self.stats.evicted_messages += u64::from(*evicted_messages);
         // Advance the start of each affected log to the oldest offset that `self.delivery` still holds. The end of the
         // evicted block could be too high. If this node discarded the log and replicated it again, a newer block can

@@ -13,6 +13,7 @@
 mod confirmation;
 mod merge;
 mod parts;
+mod receipts;
 
 use std::sync::Arc;
 

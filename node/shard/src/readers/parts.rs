@@ -19,6 +19,7 @@ use broky_delivery::{ArenaId, BlockSeq, Content, Delivery, Framed, Poll, Subscri
 use broky_proto::error::Refusal;
 
 use super::Readers;
+use super::receipts::Receipts;
 use crate::chores::{Chore, Chores, Pull};
 use crate::config::ShardConfig;
 use crate::ids::{ReaderId, ShardId};
@@ -62,6 +63,7 @@ pub(crate) struct Parts {
     by_owner: BTreeMap<Owner, SubscriptionId>,
     /// The sum of `Part::posted.copied_bytes`.
     copied_bytes: usize,
+    receipts: Receipts,
 }
 
 impl Parts {
@@ -215,7 +217,12 @@ impl Poster<'_> {
                 self.parts.copied_bytes -= load.copied_bytes;
             }
             (ToPart::Pull(credit), Some(id)) => {
-                self.answer_pull(cluster_ns, id, Pull { credit, ..Pull::default() }, out)
+                let pull = Pull { credit, ..Pull::default() };
+                // A crowd of pulls for large values would delay the pushes behind them.
+                match self.delivery.is_filling(id) {
+                    true => self.defer_part(id, Chore::AnswerPull(id, pull), out),
+                    false => self.answer_pull(cluster_ns, id, pull, out),
+                }
             }
             (ToPart::Cursors, Some(id)) => self.ask_part_for_cursors(id, out),
             (ToPart::Close, Some(id)) => self.close_part(id),
@@ -227,11 +234,16 @@ impl Poster<'_> {
     /// Wakes this worker's subscriptions whose parts have something to read. Posts the frames of the other parts.
     pub(crate) fn serve_woken_parts(&mut self, cluster_ns: &dyn Fn() -> i64, out: &mut Outbox) {
         let mut woken = std::mem::take(&mut out.woken_parts);
+        let mut has_filled_a_step = false;
         for id in woken.drain(..) {
-            match self.parts.get_mut(id).map(|part| part.owner) {
-                Some((home, reader)) if home == self.config.shard => out.wake.push(reader),
-                Some(_) => self.post_frames(cluster_ns, id, out),
-                None => {}
+            match self.parts.get_mut(id).map(|part| (part.owner, part.is_deferred)) {
+                Some(((home, reader), _)) if home == self.config.shard => out.wake.push(reader),
+                Some((_, true)) | None => {}
+                // One confirmation wakes a whole crowd of new subscriptions, and each may read large values.
+                Some(_) if has_filled_a_step && self.delivery.is_filling(id) => {
+                    self.defer_part(id, Chore::PostFrames(id), out);
+                }
+                Some(_) => has_filled_a_step |= self.post_frames(cluster_ns, id, out).is_enough(),
             }
         }
         out.woken_parts = woken;
@@ -243,34 +255,65 @@ impl Poster<'_> {
         self.post_frames(cluster_ns, id, out);
     }
 
-    fn post_frames(&mut self, cluster_ns: &dyn Fn() -> i64, id: SubscriptionId, out: &mut Outbox) {
+    /// Returns the work of this step.
+    fn post_frames(&mut self, cluster_ns: &dyn Fn() -> i64, id: SubscriptionId, out: &mut Outbox) -> Work {
         let copied_bytes_max = self.config.memory.copied_bytes_max();
         let may_post = |part: &&mut Part| !part.is_paused && !part.is_deferred && part.posted.bytes < WINDOW_BYTES;
         let mut work = Work::default();
         while let Some(part) = self.parts.get_mut(id).filter(may_post) {
             if part.has_credit || part.arenas.len() >= ARENAS_MAX || self.parts.copied_bytes > copied_bytes_max {
-                return self.parts.post(self.delivery, id, FromPart::Ready, out);
+                self.parts.post(self.delivery, id, FromPart::Ready, out);
+                break;
             }
             let result = match self.parts.poll(self.delivery, id, None, cluster_ns, &mut work) {
                 Poll::Frame(frame) => FromPart::Frame(frame),
-                Poll::Pending => return,
-                Poll::Yield => return self.defer_part(id, Chore::PostFrames(id), out),
+                Poll::Pending => break,
+                Poll::Yield => {
+                    self.defer_part(id, Chore::PostFrames(id), out);
+                    break;
+                }
                 Poll::Done => FromPart::Done,
                 Poll::Ended(refusal) => FromPart::Ended(refusal),
             };
             self.parts.post(self.delivery, id, result, out);
         }
+        work
     }
 
     pub(crate) fn answer_pull(
         &mut self,
         cluster_ns: &dyn Fn() -> i64,
         id: SubscriptionId,
-        mut pull: Pull,
+        pull: Pull,
         out: &mut Outbox,
     ) {
         // The subscription can close between two steps.
-        let Some(part) = self.parts.get_mut(id) else { return };
+        match self.parts.get_mut(id).map(|part| part.owner.0) {
+            None => {}
+            Some(_) if !self.delivery.is_filling(id) => self.step_answer(cluster_ns, id, pull, out),
+            Some(_) if !self.parts.receipts.has_room() => self.parts.receipts.wait(id, pull),
+            Some(home) => {
+                let before = self.parts.copied_bytes;
+                self.step_answer(cluster_ns, id, pull, out);
+                self.parts.receipts.ask(home, self.parts.copied_bytes - before, &mut out.posts);
+            }
+        }
+        self.continue_waiting_pull(out);
+    }
+
+    pub(crate) fn handle_receipt(&mut self, bytes: usize, out: &mut Outbox) {
+        self.parts.receipts.handle_receipt(bytes);
+        self.continue_waiting_pull(out);
+    }
+
+    fn continue_waiting_pull(&mut self, out: &mut Outbox) {
+        if let Some(chore) = self.parts.receipts.next_chore() {
+            self.chores.defer(chore, out);
+        }
+    }
+
+    fn step_answer(&mut self, cluster_ns: &dyn Fn() -> i64, id: SubscriptionId, mut pull: Pull, out: &mut Outbox) {
+        let Some(part) = self.parts.get_mut(id) else { unreachable!("{id:?} is closed") };
         part.is_deferred = false;
         pull.steps += 1;
         let mut work = Work::default();

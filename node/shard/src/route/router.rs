@@ -29,6 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broky_proto::error::Cause;
+use broky_proto::forward;
 use broky_proto::id::{Epoch, Member, ProducerId, VBucketCount, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::ErrorCode;
@@ -85,6 +86,14 @@ pub struct Part {
     pub request: Bytes,
     /// The scanned request, with the part's messages only.
     pub push: Arc<Push>,
+}
+
+impl Part {
+    /// Copies the messages into a frame for another node. No limit counts that copy, so make it only when the link can send it.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        forward::encode(self.id.0, &self.request, &self.push)
+    }
 }
 
 /// Actions that a router requests, because it does no I/O itself. Its caller carries them out after each call.

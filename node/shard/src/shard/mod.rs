@@ -175,12 +175,11 @@ impl Shard {
         self.logs.replicas.values().flatten().filter(|replica| matches!(replica.role(), Role::Leader(_))).count()
     }
 
-    /// The led vbuckets whose commits wait for a follower that is out of sync, and is still in the ISR.
+    /// The led vbuckets whose commits wait for a follower that is out of sync, or have waited for too long.
     #[must_use]
     pub fn stuck_vbuckets(&self) -> Vec<VBucketId> {
         let is_stuck = |vbucket: &VBucketId| {
-            let has_uncommitted = self.log(*vbucket).is_some_and(|log| log.high_watermark() < log.end());
-            has_uncommitted && self.cluster.assignment(*vbucket).isr.iter().any(|it| self.leading.is_out_of_sync(*it))
+            self.replica(*vbucket).is_some_and(|replica| self.leading.is_stuck(self.now, *vbucket, replica))
         };
         self.cluster.led().map(|(vbucket, _)| vbucket).filter(is_stuck).collect()
     }

@@ -86,6 +86,8 @@ impl Shard {
                 Item::Reply(reply) => out.replies.push(reply),
                 Item::ToPart(reader, request) => self.poster().handle_to_part(cluster_ns, (from, reader), request, out),
                 Item::FromPart(reader, result) => self.readers.handle_from_part(from, reader, result, out),
+                Item::AskReceipt(bytes) => out.posts.send(from, Item::Receipt(bytes)),
+                Item::Receipt(bytes) => self.poster().handle_receipt(bytes, out),
                 Item::Continue => self.continue_chores(cluster_ns, out),
                 Item::Trim => self.allocator().trim(out),
                 Item::SessionBytes(bytes) => self.allocator().count_heap(Heap::Sessions(from), bytes, out),

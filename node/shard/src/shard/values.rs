@@ -51,8 +51,8 @@ impl Shard {
     }
 
     /// See [`Retained::compact`](broky_delivery::Retained::compact).
-    pub fn compact_values(&mut self) -> bool {
-        self.delivery.retained_mut().compact()
+    pub fn compact_values(&mut self, moved_jobs: &mut Vec<Bytes>) -> bool {
+        self.delivery.retained_mut().compact(moved_jobs)
     }
 
     /// Announces the expired values with `announce_expiry` in the vbuckets that this shard leads. Returns when to call this

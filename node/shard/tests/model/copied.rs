@@ -110,6 +110,24 @@ fn node_asks_no_other_replica_once_its_log_is_replaced() {
     assert!(pair.outs[1].histories.is_empty());
 }
 
+#[test]
+fn older_replica_proves_that_a_reader_from_before_the_copy_has_missed_nothing() {
+    let mut pair = Pair::new(MEMORY_BYTES);
+    let flood = |pair: &mut Pair| {
+        for _ in 0..64 {
+            pair.push(vec![message("flood", MEMORY_BYTES / 32)]);
+            pair.tick();
+        }
+    };
+    flood(&mut pair);
+    pair.add_follower();
+    flood(&mut pair);
+    let (id, gaps) = resume(&mut pair);
+    assert_eq!(gaps, []);
+    serve_history(&mut pair);
+    assert_eq!(read_on(&mut pair, id), []);
+}
+
 /// The offsets that a reader gets until it has to wait. Panics at a gap.
 fn read_on(pair: &mut Pair, id: ReaderId) -> Vec<u64> {
     let mut offsets = Vec::new();

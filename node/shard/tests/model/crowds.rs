@@ -83,12 +83,15 @@ fn resumes_share_their_requests_and_only_a_reader_that_has_missed_much_asks_alon
 #[test]
 fn readers_of_a_joint_request_get_the_gap_of_a_lone_reader() {
     let mut pair = Pair::new(MEMORY_BYTES);
+    let missed = |user| v1::Message { key_partition: "flood".into(), ..message(&format!("user.{user}"), 1) };
+    pair.push((0..4).map(missed).collect());
     for _ in 0..64 {
         pair.push(vec![message("flood", MEMORY_BYTES / 32)]);
     }
-    let ids = [0, 1, 2, 3].map(|user| resume(&mut pair, user));
+    let ids = [0, 1, 2, 3, 4].map(|user| resume(&mut pair, user));
     serve_histories(&mut pair);
-    let [alone, joint @ ..] = ids.map(|id| received(&mut pair, id).gaps);
+    let [alone, joint @ .., unaffected] = ids.map(|id| received(&mut pair, id).gaps);
+    assert_eq!(unaffected, []);
     assert!(alone.len() == 1 && joint.iter().all(|gaps| *gaps == alone), "{alone:?} {joint:?}");
 }
 

@@ -91,6 +91,15 @@ impl Pair {
         self.leader.handle_session_open(self.now, SessionId(0), other, &mut self.outs[0]);
     }
 
+    /// Replaces the relay's stream by one that is not stalled.
+    pub(crate) fn reopen_relay(&mut self) {
+        self.leader.close_relay(self.relay);
+        self.other.handle_upstream_closed(UpstreamId(0), &mut self.outs[1]);
+        self.relay = self.leader.open_relay();
+        self.other.handle_upstream_open(UpstreamId(0), self.members[0], &mut self.outs[1]);
+        self.is_relay_stalled = false;
+    }
+
     /// Makes the other node drop all its copies.
     pub(crate) fn drop_follower(&mut self) {
         let vbuckets = self.leader.config().vbuckets;

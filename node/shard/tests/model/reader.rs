@@ -92,7 +92,7 @@ impl Reader {
         if let Some(confirmed) = &delivery.confirmed {
             assert!(delivery.messages.is_empty(), "nothing comes with the confirmation");
             assert_eq!(confirmed.vbuckets, u32::from(self.vbuckets.get()));
-            self.check_start(&delivery.cursors);
+            self.check_start(&delivery, logs);
         }
         for gap in &delivery.gaps {
             self.take_gap(gap, is_first, logs, &bounds);
@@ -129,7 +129,7 @@ impl Reader {
     }
 
     /// Checks that the confirmation has a cursor for every vbucket with possible matches, at the requested start.
-    fn check_start(&mut self, cursors: &[v1::Cursor]) {
+    fn check_start(&mut self, v1::Delivery { cursors, gaps, .. }: &v1::Delivery, logs: &Logs) {
         let partitions = self.open.key_partitions.iter();
         let narrowed: Vec<u16> = partitions.map(|kp| self.vbuckets.vbucket_of(Token::of(kp, kp)).0).collect();
         let wanted = self.vbuckets.iter().filter(|vbucket| narrowed.is_empty() || narrowed.contains(&vbucket.0));
@@ -146,7 +146,12 @@ impl Reader {
                 Some(v1::start::Start::Earliest(_)) => assert_eq!(cursor.offset, start),
                 Some(v1::start::Start::Resume(_)) => {
                     let position = self.positions.get(&vbucket).copied();
-                    assert_eq!(cursor.offset, position.map_or(end, |position| position.max(start)));
+                    if gaps.iter().any(|gap| gap.vbucket == cursor.vbucket) {
+                        assert_eq!(cursor.offset, start);
+                    } else {
+                        assert_eq!(cursor.offset, position.unwrap_or(end));
+                        self.check_unwanted(vbucket, cursor.offset.min(start), start, logs, "before a resume");
+                    }
                 }
             }
             self.positions.entry(vbucket).or_insert(cursor.offset);

@@ -263,11 +263,12 @@ fn record_ports(admin: &Admin) {
         labelled(Kind::Gauge, "broky_port_connections_max", ("port", port), stats.open_max as u64)
             .help("Most connections that a port allows.");
     }
-    let memory = &admin.client_memory;
-    gauge("broky_connections_memory_bytes", memory.used_bytes() as u64).help(
+    let memory = &admin.account;
+    gauge("broky_connections_memory_bytes", memory.connection_bytes() as u64).help(
         "Estimated memory of clients. Near three quarters of its limit: raise --connection-memory, or add nodes.",
     );
-    gauge("broky_connections_memory_max_bytes", memory.bytes_max as u64).help("The setting --connection-memory.");
+    gauge("broky_connections_memory_max_bytes", memory.connection_bytes_max() as u64)
+        .help("The setting --connection-memory.");
     counter("broky_connections_memory_refused_total", memory.refused())
         .help("Connections and calls without room in --connection-memory. Rising: raise it, or add nodes.");
     counter("broky_connections_accepted_total", clients.accepted)

@@ -13,7 +13,7 @@ const GROUPS_MAX: usize = 100;
 impl ReaderReport {
     /// The name of the group that reads this subscription. `None` for a client's subscription.
     pub(crate) fn group(&self) -> Option<&str> {
-        self.name.strip_prefix("group ").filter(|_| self.address.is_none())
+        self.name.strip_prefix("group ").filter(|_| self.address.is_none() && self.absent_seconds.is_none())
     }
 
     /// Whether this is the subscription of `group`. The name of a subscription can lack the end of a long group name.

@@ -85,14 +85,29 @@ pub(super) fn add_stuck_commits(outlook: &mut Outlook, stuck: &[(&str, &[u16])])
     let count: usize = stuck.iter().map(|(_, vbuckets)| vbuckets.len()).sum();
     let leaders: Names = stuck.iter().map(|(node, _)| (*node).to_owned()).collect();
     let leaders = list(&leaders, "and");
+    add_wait(outlook, &format!("at {leaders}, commits wait for a follower in {count} vbuckets, such as {first}"));
+}
+
+/// Names the living leaders that leave forwarded pushes unanswered, with the nodes that forward these pushes.
+pub(super) fn add_unanswered_pushes(outlook: &mut Outlook, map: &ClusterMap, unanswered: &[(&str, Member)]) {
+    let living = unanswered.iter().filter(|(_, leader)| map.is_alive(*leader));
+    let names = |(node, leader): &(&str, Member)| ((*node).to_owned(), map.name_of(leader.node).to_owned());
+    let (nodes, leaders): (Names, Names) = living.map(names).unzip();
+    if !nodes.is_empty() {
+        add_wait(outlook, &format!("pushes at {} wait for an answer of {}", list(&nodes, "and"), list(&leaders, "or")));
+    }
+}
+
+fn add_wait(outlook: &mut Outlook, fault: &str) {
     if matches!(outlook.state.as_str(), "well" | "recovered") {
         "degraded".clone_into(&mut outlook.state);
         outlook.summary.clear();
     }
-    let fault = format!("at {leaders}, commits wait for a failed follower in {count} vbuckets, such as {first}");
-    add_sentence(&mut outlook.summary, "", &fault);
-    let cure = "if commits wait for more than a few seconds, check the firewalls and the MTU between the nodes";
-    add_sentence(&mut outlook.action, NOTHING_TO_DO, cure);
+    add_sentence(&mut outlook.summary, "", fault);
+    let cure = "if pushes wait for more than a few seconds, check the firewalls, the MTU and the load of the links between the nodes";
+    if !outlook.action.contains(cure) {
+        add_sentence(&mut outlook.action, NOTHING_TO_DO, cure);
+    }
 }
 
 /// Names a mismatch of TLS, because the usual advice does not help while it lasts.
@@ -219,7 +234,10 @@ fn degraded(cluster: &ClusterStatus, dead: &Names) -> Outlook {
         Some(_) if will_leave => {
             format!("start {names} again, or wait: a dead node without copies leaves by itself after --dead-after")
         }
-        Some(name) => format!("start {names} again. If a node is gone for good, remove it: `broky forget {name}`"),
+        Some(name) => format!(
+            "start {names} again. If a node still runs, check its firewall and its MTU. If it is gone for good, remove it: \
+             `broky forget {name}`"
+        ),
     };
     outlook("degraded", format!("{cause}; {effect}"), NOTHING_LOST, action)
 }
@@ -304,7 +322,7 @@ mod tests {
             format!("{}: {}", outlook.state, outlook.summary)
         };
         assert_eq!(judged(&[]), "well: all copies are in sync");
-        let expected = "degraded: at a and b, commits wait for a failed follower in 3 vbuckets, such as 4";
+        let expected = "degraded: at a and b, commits wait for a follower in 3 vbuckets, such as 4";
         assert_eq!(judged(&[("b", &[9, 4]), ("a", &[7])]), expected);
     }
 

@@ -13,7 +13,7 @@ use broky_ring::map::{ClusterMap, Liveness, Node};
 
 use super::events::Kind;
 use super::outlook::NOTHING_LOST;
-use super::shortages::{answering_processes, stuck_commits};
+use super::shortages::{answering_processes, stuck_commits, unanswered_pushes};
 use super::{Question, outlook};
 use crate::admin::Admin;
 use crate::admin::json::Outlook;
@@ -77,6 +77,7 @@ impl Admin {
         recovery.finished = finished(&map, self.facts.losses.unrecorded(map.losses()), &recovery);
         let mut outlook = outlook::judge(&map, cluster, &recovery);
         outlook::add_stuck_commits(&mut outlook, &stuck_commits(&shortages));
+        outlook::add_unanswered_pushes(&mut outlook, &map, &unanswered_pushes(&shortages));
         outlook::add_tls_faults(&mut outlook, cluster);
         // The other states have their own words for missing copies.
         if cluster.is_current && cluster.leaderless == 0 {

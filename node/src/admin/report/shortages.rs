@@ -36,14 +36,22 @@ pub(super) struct NodeShortages {
     evicted_after_seconds: Option<f64>,
     /// The process that answers.
     process: Option<Member>,
-    /// The vbuckets that it leads, and whose commits wait for a failed follower.
+    /// The vbuckets that it leads, and whose commits wait for a follower.
     stuck_vbuckets: Vec<u16>,
+    /// The processes that leave its forwarded pushes unanswered.
+    silent_leaders: BTreeSet<Member>,
 }
 
 /// The name of each node that cannot commit, with those vbuckets.
 pub(super) fn stuck_commits(answers: &Answers) -> Vec<(&str, &[u16])> {
     let all = answers.iter().filter_map(|(node, answer)| Some((node.as_str(), &answer.as_ref()?.stuck_vbuckets[..])));
     all.filter(|(_, vbuckets)| !vbuckets.is_empty()).collect()
+}
+
+/// The name of each node whose forwarded pushes get no answer, with each such leader.
+pub(super) fn unanswered_pushes(answers: &Answers) -> Vec<(&str, Member)> {
+    let all = answers.iter().filter_map(|(node, answer)| Some((node.as_str(), &answer.as_ref()?.silent_leaders)));
+    all.flat_map(|(node, leaders)| leaders.iter().map(move |leader| (node, *leader))).collect()
 }
 
 pub(super) fn answering_processes(answers: &Answers) -> BTreeSet<Member> {
@@ -134,7 +142,7 @@ impl Admin {
             (Cause::MqttMemory, sum(|it| mqtt_losses(it, Loss::MemoryFull))),
             (Cause::MqttPacket, sum(|it| mqtt_losses(it, Loss::TooLarge))),
             (Cause::MqttSessions, sum(|it| it.mqtt.refusals)),
-            (Cause::ConnectionMemory, self.client_memory.refused()),
+            (Cause::ConnectionMemory, self.account.refused()),
             (Cause::OpenFiles, self.client_port.stats().refused),
         ] {
             if watch.causes.entry(cause).or_default().update(total) > 0 {
@@ -147,7 +155,8 @@ impl Admin {
         }
         let signs = self.facts.shortages.recent(Instant::now());
         let stuck_vbuckets = workers.iter().flat_map(|it| &it.stuck_vbuckets).map(|vbucket| vbucket.0).collect();
-        NodeShortages { signs, evicted_after_seconds, process: None, stuck_vbuckets }
+        let silent_leaders = workers.iter().flat_map(|it| &it.silent_leaders).copied().collect();
+        NodeShortages { signs, evicted_after_seconds, process: None, stuck_vbuckets, silent_leaders }
     }
 
     /// Names a follower for whose room this node rejects writes.

@@ -12,6 +12,7 @@ use prost::Message;
 use super::body::ServerBody;
 use super::read::Messages;
 use super::status::{ok_trailers, violation};
+use crate::memory::account::Purpose;
 use crate::worker::Session;
 
 /// Always succeeds. Clients of 0.7.0 call this before their first delayed or conditional push.
@@ -27,8 +28,9 @@ pub(super) async fn responders(session: Session, request: Request<Received>) -> 
 
 pub(super) async fn value(session: Session, request: Request<Received>) -> Result<ServerBody, Refusal> {
     let response = session.value(read(&session, request).await?).await?;
+    session.account().check(Purpose::Answer, response.len())?;
     let framed = [&frame::prefix(response.len())[..], &response].concat();
-    Ok(ServerBody::Unary(Some(session.charged_read(framed.into())?), Some(ok_trailers())))
+    Ok(ServerBody::Unary(Some(framed.into()), Some(ok_trailers())))
 }
 
 async fn read<M: Message + Default>(session: &Session, request: Request<Received>) -> Result<M, Refusal> {

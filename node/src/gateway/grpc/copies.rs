@@ -13,7 +13,7 @@ use prost::Message as _;
 use super::body::ServerBody;
 use super::read::Messages;
 use super::status::{ok_trailers, violation};
-use crate::memory::process::Reservation;
+use crate::memory::account::Purpose;
 use crate::worker::Session;
 
 pub(super) async fn copies(session: Session, request: Request<Received>) -> Result<ServerBody, Refusal> {
@@ -21,9 +21,10 @@ pub(super) async fn copies(session: Session, request: Request<Received>) -> Resu
     let first = first.ok_or_else(|| violation("the call holds no request"))??;
     let bytes = Shape::COPIES.weigh(&first)?;
     // A compiled pattern is several times as large as its text.
-    let _held = (session.hold(bytes)?, Reservation::new(8 * bytes)?);
+    let account = session.account();
+    let _charges = (account.take(Purpose::Request, bytes)?, account.take(Purpose::Decoding, 8 * bytes)?);
     let request =
         CopiesRequest::decode(first).map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))?;
     let response = frame::encode(&session.copies(request).await?);
-    Ok(ServerBody::Unary(Some(session.charged(response)?), Some(ok_trailers())))
+    Ok(ServerBody::Unary(Some(response), Some(ok_trailers())))
 }

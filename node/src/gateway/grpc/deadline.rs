@@ -22,6 +22,7 @@ use tokio::time::{Instant, Sleep, sleep_until, timeout_at};
 use super::body::ServerBody;
 use super::service::is_grpc;
 use super::status::{failure_trailers, respond};
+use crate::gateway::metered::Metered;
 
 const EXCEEDED: &str = "the deadline of the call (grpc-timeout) has passed; pushes without a response may be stored";
 /// A client that does not read cannot get the trailers. The node resets its stream this long after the deadline.
@@ -52,7 +53,7 @@ impl Deadline {
     pub(super) async fn respond(
         self,
         responder: SendResponse<Bytes>,
-        response: impl Future<Output = Response<ServerBody>>,
+        response: impl Future<Output = Response<Metered<ServerBody>>>,
     ) {
         // The time-out drops the responder, and that resets the stream.
         let _ = timeout_at(self.0 + RESET_AFTER, http2::respond(responder, self.limit(response))).await;

@@ -27,7 +27,7 @@ fn messages(session: &Session, request: Request<Received>) -> Messages {
 pub(super) async fn push(session: Session, request: Request<Received>) -> Result<ServerBody, Refusal> {
     let response = session.push_one(messages(&session, request)).await?;
     let response = response.ok_or_else(|| violation("the call holds no request"))?;
-    Ok(ServerBody::Unary(Some(session.counted(frame::encode(&response))), Some(ok_trailers())))
+    Ok(ServerBody::Unary(Some(frame::encode(&response)), Some(ok_trailers())))
 }
 
 /// The response body of a `PushStream` call. Polling this body also reads the client's requests.
@@ -109,7 +109,7 @@ impl PushStream {
             self.waiting = self.covered.upgrade().map(|it| it.pushes.clone());
         }
         match joined.map(BytesMut::freeze).or(first) {
-            Some(responses) => Poll::Ready(Some(Ok(self.call.session().counted(self.small.fill_up(responses))))),
+            Some(responses) => Poll::Ready(Some(Ok(self.small.fill_up(responses)))),
             None => end.map(|end| end.err().map(Err)),
         }
     }

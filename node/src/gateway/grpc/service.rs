@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use broky_net::http2::{Received, Traffic};
 use broky_net::port::Permit;
 use broky_proto::HEARTBEATS_HEADER;
+use futures_util::FutureExt as _;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::Either;
 
@@ -23,6 +24,7 @@ use super::status::{not_grpc, refuse, respond};
 use super::subscribe::Subscribe;
 use super::topology::Topology;
 use crate::gateway::http::{self as api, WebPages};
+use crate::gateway::metered::Metered;
 use crate::worker::{Connection, Protocol, Session};
 
 /// Serves the calls of one connection.
@@ -40,7 +42,18 @@ pub(super) struct ClientService {
 type Answer = Pin<Box<dyn Future<Output = Response<ServerBody>> + Send>>;
 
 impl ClientService {
-    pub(super) fn call(self: &Arc<Self>, request: Request<Received>) -> Answer {
+    pub(super) fn call(
+        self: &Arc<Self>,
+        request: Request<Received>,
+    ) -> impl Future<Output = Response<Metered<ServerBody>>> + use<> {
+        let unsent = self.connection.unsent();
+        self.answer(request).map(|response| {
+            let shares_blocks = matches!(response.body(), ServerBody::Subscribe(_));
+            response.map(|body| Metered::new(body, unsent).sharing_blocks(shares_blocks))
+        })
+    }
+
+    fn answer(self: &Arc<Self>, request: Request<Received>) -> Answer {
         self.permit.note_request();
         if request.uri().path().starts_with(api::PREFIX) {
             self.connection.note_protocol(Protocol::Http);

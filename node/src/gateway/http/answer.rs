@@ -11,6 +11,7 @@ use http::{HeaderValue, Method, Response, StatusCode, header};
 use http_body::{Body, Frame, SizeHint};
 
 use super::json::Json;
+use crate::memory::account::Purpose;
 use crate::worker::Session;
 
 /// A long answer is produced in chunks of about this size: 16 KiB.
@@ -35,13 +36,13 @@ impl HttpBody {
         Self::Chunks(Box::pin(chunks))
     }
 
-    /// Charges the long chunks, which messages with many headers cause. A chunk that does not fit ends the body.
-    pub(super) fn charged_chunks(
+    /// Messages with many headers cause long chunks. Such a chunk ends the body if the node has no room for it.
+    pub(super) fn checked_chunks(
         session: Session,
         chunks: impl Stream<Item = Result<Bytes, Refusal>> + Send + 'static,
     ) -> Self {
         Self::chunks(chunks.map(move |chunk| match chunk? {
-            long if long.len() > 8 * CHUNK_BYTES => session.charged(long),
+            long if long.len() > 4 * CHUNK_BYTES => session.account().check(Purpose::Answer, long.len()).map(|()| long),
             usual => Ok(usual),
         }))
     }

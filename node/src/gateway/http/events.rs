@@ -10,6 +10,7 @@
 //! Source: <https://html.spec.whatwg.org/multipage/server-sent-events.html>.
 
 use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
 use broky_proto::error::Refusal;
@@ -26,7 +27,8 @@ use super::handover::Lasting;
 use super::json::Json;
 use super::progress::TICKET_HEADER;
 use super::query::Query;
-use crate::gateway::deliveries::{Deliveries, Item};
+use super::recent::{Entry, Found, Recent};
+use crate::gateway::deliveries::{Deliveries, Item, decode};
 use crate::gateway::position::{Position, trimmed};
 use crate::worker::{Session, client_name};
 
@@ -85,8 +87,8 @@ pub(super) async fn subscribe(
     // Without a copy, the stream would keep the whole confirmation with its cursors.
     writer.cluster_id = Bytes::copy_from_slice(&confirmed.cluster_id);
     let content_type = if format == Format::Events { EVENTS } else { JSON_LINES };
-    let events = Events { deliveries: Some(deliveries), writer };
-    let mut response = HttpBody::charged_chunks(session, events).respond(StatusCode::OK, content_type);
+    let events = Events { deliveries: Some(deliveries), writer, recent: Recent::of_thread(session.account()) };
+    let mut response = HttpBody::checked_chunks(session, events).respond(StatusCode::OK, content_type);
     response.extensions_mut().insert(Lasting);
     response.headers_mut().extend(ticket.map(|ticket| (TICKET_HEADER, ticket)));
     // nginx then passes each event on at once, whatever its configuration.
@@ -164,24 +166,20 @@ struct Events {
     /// `None` after the subscription has ended.
     deliveries: Option<Deliveries>,
     writer: Writer,
+    recent: Arc<Mutex<Recent>>,
 }
 
 impl Stream for Events {
     type Item = Result<Bytes, Refusal>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Self { deliveries, writer } = self.get_mut();
+        let Self { deliveries, writer, recent } = self.get_mut();
         while writer.json.fill()
-            && let Some(Poll::Ready(item)) = deliveries.as_mut().map(|deliveries| deliveries.poll_item(cx))
+            && let Some(Poll::Ready(item)) = deliveries.as_mut().map(|deliveries| deliveries.poll_decodable(cx))
         {
-            match item {
-                Ok(Item::Gaps(gaps)) => writer.gaps(gaps),
-                Ok(Item::Message(part, message)) => writer.message(part, message),
-                Ok(Item::Rest(rest)) => writer.rest(&rest),
-                Err(refusal) => {
-                    *deliveries = None;
-                    writer.end(refusal);
-                }
+            if let Err(refusal) = item.and_then(|item| writer.item(item, recent)) {
+                *deliveries = None;
+                writer.end(refusal);
             }
         }
         match (writer.json.len(), deliveries) {
@@ -238,18 +236,53 @@ impl Writer {
         }
     }
 
-    fn message(&mut self, part: Part, message: v1::Message) {
-        if part == Part::Messages {
-            self.advance(message.vbucket, message.offset.saturating_add(1));
+    fn item(&mut self, item: Item<Bytes>, recent: &Mutex<Recent>) -> Result<(), Refusal> {
+        match item {
+            Item::Gaps(gaps) => self.gaps(gaps),
+            Item::Rest(rest) => self.rest(&rest),
+            Item::Message(part, encoded) => {
+                let mut recent = recent.lock().unwrap_or_else(PoisonError::into_inner);
+                match recent.find(&encoded) {
+                    Found::Text(entry) => self.converted(part, entry),
+                    Found::Shared => self.converted(part, recent.keep(&encoded, decode(encoded.clone())?)),
+                    Found::Nothing => {
+                        drop(recent);
+                        self.message(part, decode(encoded)?);
+                    }
+                }
+            }
         }
+        Ok(())
+    }
+
+    fn converted(&mut self, part: Part, entry: &Entry) {
+        let before = self.json.len();
+        self.begin_message(part, entry.vbucket, entry.offset);
+        self.json.raw(&entry.text).raw(self.format.separator());
+        self.earn(self.json.len() - before);
+    }
+
+    fn message(&mut self, part: Part, message: v1::Message) {
         let before = self.json.len();
         let payload_bytes = message.payload.len();
+        self.begin_message(part, message.vbucket, message.offset);
+        self.json.message(message, self.format.separator());
+        self.earn(self.json.len() - before + payload_bytes);
+    }
+
+    fn begin_message(&mut self, part: Part, vbucket: u32, offset: u64) {
+        if part == Part::Messages {
+            self.advance(vbucket, offset.saturating_add(1));
+        }
         // Values and messages have no event name, so that `onmessage` gets both.
         self.json.raw(if self.format == Format::Events { "data: {" } else { "{" });
-        self.json.field("type", if part == Part::Messages { "message" } else { "value" });
-        self.json.message(message, self.format.separator());
-        let earned = (self.json.len() - before + payload_bytes) / MESSAGE_BYTES_PER_ID_BYTE;
-        (self.id_debt_bytes, self.quiet_heartbeats) = (self.id_debt_bytes.saturating_sub(earned), 0);
+        self.json.raw(if part == Part::Messages { r#""type":"message""# } else { r#""type":"value""# });
+    }
+
+    /// Counts a message of this size towards the next id.
+    fn earn(&mut self, bytes: usize) {
+        self.id_debt_bytes = self.id_debt_bytes.saturating_sub(bytes / MESSAGE_BYTES_PER_ID_BYTE);
+        self.quiet_heartbeats = 0;
     }
 
     /// Writes one event for all gaps with the same reason, because one loss usually concerns many vbuckets.

@@ -19,12 +19,9 @@ use tokio::task::unconstrained;
 
 use super::HttpBody;
 use crate::gateway::sniff::Replayed;
-use crate::memory::clients::{Charge, Purpose};
+use crate::memory::account::{Charge, Purpose};
 use crate::threads::Cell;
 use crate::worker::Connection;
-
-/// The data that TLS can buffer for a slow reader.
-const TLS_BUFFER_BYTES: usize = 32 << 10;
 
 /// The first size of hyper's read buffer, and the memory that a larger request adds for good.
 const FIRST_BUFFER_BYTES: usize = 8 << 10;
@@ -70,7 +67,7 @@ impl<'a> Lent<'a> {
     ) -> Response<HttpBody> {
         let mut growth = self.growth.borrow_mut();
         if self.read_bytes.take() >= FIRST_BUFFER_BYTES && growth.is_none() {
-            *growth = connection.charge(Purpose::Reader, GROWTH_BYTES).ok();
+            *growth = connection.account().take(Purpose::Reader, GROWTH_BYTES).ok();
             response
                 .headers_mut()
                 .extend(growth.is_none().then(|| (header::CONNECTION, HeaderValue::from_static("close"))));
@@ -99,12 +96,15 @@ impl Handover {
             });
             let data = next.await?.and_then(|frame| frame.into_data().ok()).unwrap_or_default();
             // The buffer of a chunk grows by doubling.
-            let held_bytes = 2 * data.len() + if stream.is_encrypted() { TLS_BUFFER_BYTES } else { 0 };
+            let held_bytes = 2 * data.len();
+            let buffer_bytes = stream.buffer_bytes();
             let mut written = pin!(write(stream, &data, self.is_chunked));
             match poll_immediate(unconstrained(written.as_mut())).await {
                 Some(written) => written?,
                 None => {
-                    let _charge = connection.charge(Purpose::Reader, held_bytes).map_err(io::Error::other)?;
+                    let account = connection.account();
+                    account.check(Purpose::Answer, held_bytes + buffer_bytes).map_err(io::Error::other)?;
+                    let _charge = account.force(Purpose::Answer, held_bytes);
                     written.await?;
                 }
             }

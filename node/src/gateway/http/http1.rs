@@ -18,6 +18,7 @@ use tokio::sync::{Notify, watch};
 
 use super::handover::{Handover, Lent};
 use super::{WebPages, respond};
+use crate::gateway::metered::Metered;
 use crate::gateway::mqtt::{self, Proof, WebSocket};
 use crate::gateway::sniff::{Replayed, dismiss};
 use crate::gateway::{FIRST_REQUEST_TIMEOUT, REFUSAL_TIME, Room};
@@ -66,7 +67,7 @@ pub(in crate::gateway) async fn serve(
     };
     // The buffers of a WebSocket take the place of hyper's.
     if let (Room::Admitted(charge), false) = (&mut room, matches!(next, Next::Mqtt(_))) {
-        charge.release(HYPER_BYTES);
+        charge.resize(charge.bytes() - HYPER_BYTES);
     }
     let has_answer = match next {
         Next::Close => false,
@@ -111,7 +112,8 @@ async fn exchange(
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             upgraded.set(response.extensions().get::<Proof>().copied());
-            Ok::<_, Infallible>(lent.keep_lasting(version, lent.charge_growth(connection, response)))
+            let response = lent.keep_lasting(version, lent.charge_growth(connection, response));
+            Ok::<_, Infallible>(response.map(|body| Metered::new(body, connection.unsent())))
         })
     });
     let mut builder = http1::Builder::new();

@@ -1,5 +1,5 @@
-//! The routes below `/v1/groups/NAME/`: they take, settle, list, retry and delete jobs. [`queue`] and [`member`]
-//! have the others.
+//! The routes below `/v1/groups/NAME/`: they take, settle, list, retry and delete jobs. [`queue`],
+//! [`enqueue_many`] and [`member`] have the others.
 
 use broky_proto::job::DUE_MS;
 use broky_proto::v1::{
@@ -17,10 +17,11 @@ use super::http1::HalfClosed;
 use super::json::Json;
 use super::member::{self, Taker};
 use super::query::Query;
-use super::queue;
 use super::read::{RequestBody, read_body};
+use super::{enqueue_many, queue};
 use crate::gateway::taker::{WAIT_MS_DEFAULT, receipts_of};
 use crate::helpers::json_lists::List;
+use crate::memory::account::Purpose;
 use crate::worker::Session;
 
 const PAGE_DEFAULT: u32 = 100;
@@ -44,6 +45,7 @@ pub(super) enum Verb {
     Settle(SettleKind),
     Select(JobsAction),
     Enqueue,
+    EnqueueMany,
     Cancel,
     Count,
     Change(GroupAction),
@@ -64,6 +66,7 @@ impl Verb {
             "jobs/retry" => Self::Select(JobsAction::Retry),
             "jobs/delete" => Self::Select(JobsAction::Delete),
             "enqueue" => Self::Enqueue,
+            "enqueue-many" => Self::EnqueueMany,
             "cancel" => Self::Cancel,
             "counts" => Self::Count,
             "create" => Self::Change(GroupAction::Create),
@@ -89,6 +92,9 @@ pub(super) async fn serve(
     if let Verb::Enqueue = verb {
         return queue::enqueue(&session, group, query, &head.headers, body).await;
     }
+    if let Verb::EnqueueMany = verb {
+        return enqueue_many::serve(&session, group, query, &head.headers, body).await;
+    }
     let body = read_body(&session, body, ErrorCode::BatchTooLarge).await?;
     let request = match verb {
         Verb::Settle(kind) => return settle(&session, settlement(group, kind, query, &body)?).await,
@@ -102,7 +108,7 @@ pub(super) async fn serve(
         Verb::Cancel => return queue::cancel(&session, group, query, &head.headers).await,
         Verb::Count => return queue::counts(&session, group, query).await,
         Verb::Change(action) => return queue::change(&session, group, action, query).await,
-        Verb::Enqueue => unreachable!("an enqueue was answered"),
+        Verb::Enqueue | Verb::EnqueueMany => unreachable!("an enqueue was answered"),
     };
     let action = request.action();
     // A client that has closed its side may be gone, and would keep a job until the deadline.
@@ -114,7 +120,10 @@ pub(super) async fn serve(
     };
     let bytes = response.jobs.iter().flat_map(|it| &it.jobs).map(decoded_bytes).sum();
     // A rejection would cost taken jobs an attempt.
-    let held = if action == JobsAction::Take { session.count(bytes) } else { session.hold(bytes)? };
+    let held = match action == JobsAction::Take {
+        true => session.account().force(Purpose::Answer, bytes),
+        false => session.account().take(Purpose::Answer, bytes)?,
+    };
     let keep = move |_: &Bytes| {
         let _until_the_last_chunk = &held;
     };

@@ -5,7 +5,7 @@
 //! **Invariant:** the bytes of a message appear only in JSON strings or as base64. JSON escapes line ends and NUL, so
 //! a message cannot forge an event or a line.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -98,17 +98,8 @@ impl Json {
         if message.evictable {
             self.field("evictable", &true);
         }
-        let (mut texts, mut others) = (BTreeMap::new(), BTreeMap::new());
-        for (name, value) in &message.headers {
-            match str::from_utf8(value) {
-                Ok(text) => drop(texts.insert(name, text.to_owned())),
-                Err(_) => drop(others.insert(name, STANDARD.encode(value))),
-            }
-        }
-        for (name, headers) in [("headers", texts), ("headers_base64", others)] {
-            if !headers.is_empty() {
-                self.field(name, &headers);
-            }
+        if !message.headers.is_empty() {
+            self.headers(&message.headers);
         }
         let is_text = str::from_utf8(&message.payload).is_ok();
         self.name("payload", if is_text { "" } else { "_base64" });
@@ -147,13 +138,38 @@ impl Json {
     }
 
     /// Converts the rest of the payload, and ends the line.
-    pub(super) fn into_line(mut self) -> Vec<u8> {
-        let mut line = Vec::new();
-        while !self.fill() {
-            line.append(&mut self.text);
-        }
-        line.append(&mut self.raw("\n").text);
+    pub(super) fn into_line(self) -> Vec<u8> {
+        let mut line = self.into_whole();
+        line.push(b'\n');
         line
+    }
+
+    /// Converts the rest of the payload.
+    pub(super) fn into_text(self) -> String {
+        String::from_utf8(self.into_whole()).unwrap_or_else(|error| unreachable!("JSON is not UTF-8: {error}"))
+    }
+
+    fn into_whole(mut self) -> Vec<u8> {
+        let mut whole = Vec::new();
+        while !self.fill() {
+            whole.append(&mut self.text);
+        }
+        whole.append(&mut self.text);
+        whole
+    }
+
+    /// Adds the headers in the order of their names. Sorting them all at once is far faster than inserting each.
+    fn headers(&mut self, headers: &HashMap<String, Bytes>) {
+        let all = || headers.iter().map(|(name, value)| (name.as_str(), str::from_utf8(value).map_err(|_| value)));
+        let texts: BTreeMap<_, _> = all().filter_map(|(name, value)| Some((name, value.ok()?))).collect();
+        let others = all().filter_map(|(name, value)| Some((name, STANDARD.encode(value.err()?))));
+        let others: BTreeMap<_, _> = others.collect();
+        if !texts.is_empty() {
+            self.field("headers", &texts);
+        }
+        if !others.is_empty() {
+            self.field("headers_base64", &others);
+        }
     }
 
     fn name(&mut self, name: &str, ending: &str) {
@@ -176,7 +192,8 @@ impl Json {
             return;
         }
         // A piece can end within a character, which then begins the next piece.
-        let text = piece.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+        let text =
+            str::from_utf8(&piece).unwrap_or_else(|_| piece.utf8_chunks().next().map_or("", |chunk| chunk.valid()));
         let quote = self.text.len();
         let written = write_json(&mut self.text, text);
         assert!(written.is_ok(), "a text is no JSON: {written:?}");

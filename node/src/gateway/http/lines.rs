@@ -1,5 +1,6 @@
 //! Reads messages from JSON lines, or from a JSON array. It accepts each form in which broky prints a message.
 
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
@@ -14,8 +15,11 @@ use serde_json::value::RawValue;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 
 use crate::helpers::json_lists::{List, Pairs, TOO_MANY};
-use crate::memory::process::Reservation;
+use crate::memory::account::{Account, Purpose};
+use crate::worker::{QUICK_ELEMENTS_MAX, Session};
 
+/// An upper bound for the memory of a header while the node decodes it.
+pub(super) const BYTES_PER_HEADER: usize = 240;
 /// The events of a subscription that neither have a message nor report a loss.
 const QUIET_EVENTS: [&str; 5] = ["ready", "latest", "expired", "position", "heartbeat"];
 
@@ -24,6 +28,8 @@ const QUIET_EVENTS: [&str; 5] = ["ready", "latest", "expired", "position", "hear
 pub struct JsonMessage {
     /// It has the line's `ttl_ms`, so it is the same in each retry.
     pub message: Message,
+    /// The name of a job. A push ignores it.
+    pub(super) name: Option<String>,
     /// The time until the line's `expires_ms`, if it has one.
     left_ms: Option<u32>,
 }
@@ -92,6 +98,8 @@ struct Line<'a> {
     schedule: Option<IgnoredAny>,
     #[serde(borrow)]
     state: Option<&'a RawValue>,
+    #[serde(borrow)]
+    name: Option<&'a RawValue>,
     // A delivered message has these fields too, and can be pushed as it is.
     #[serde(rename = "type")]
     _type: Option<IgnoredAny>,
@@ -115,8 +123,6 @@ struct Line<'a> {
     _attempt: Option<IgnoredAny>,
     #[serde(rename = "id")]
     _id: Option<IgnoredAny>,
-    #[serde(rename = "name")]
-    _name: Option<IgnoredAny>,
     #[serde(rename = "window_left_ms")]
     _window_left_ms: Option<IgnoredAny>,
     #[serde(rename = "failed_by")]
@@ -133,7 +139,7 @@ struct Line<'a> {
 }
 
 /// Passes each message of a body to `take`. The error names the first invalid line.
-pub(super) fn messages(body: &[u8], mut take: impl FnMut(JsonMessage)) -> Result<(), Refusal> {
+pub(super) fn messages(account: &Arc<Account>, body: &[u8], mut take: impl FnMut(JsonMessage)) -> Result<(), Refusal> {
     let malformed = |reason: String| Refusal::new(ErrorCode::Malformed, reason);
     // An error of serde has only a text. A client's words can follow in that text, but never begin it.
     let invalid = |too_many, place: &str, reason: String| {
@@ -163,7 +169,7 @@ pub(super) fn messages(body: &[u8], mut take: impl FnMut(JsonMessage)) -> Result
             return Err(Refusal::new(ErrorCode::BatchTooLarge, reason));
         }
         let named = |reason| invalid(ErrorCode::MessageTooLarge, &format!("{noun} {number}"), reason);
-        let _reservation = Reservation::new(header_bytes(line))?;
+        let _reservation = account.take(Purpose::Decoding, header_bytes(line))?;
         if let Some(message) = message_of_json(line).map_err(named)? {
             take(message);
             count += 1;
@@ -175,10 +181,15 @@ pub(super) fn messages(body: &[u8], mut take: impl FnMut(JsonMessage)) -> Result
     Ok(())
 }
 
+/// Waits until the node may parse a body. Each of its fields and headers has a colon.
+pub(super) async fn turn_for(session: &Session, body: Bytes) -> Bytes {
+    let is_costly = memchr::memchr_iter(b':', &body).nth(4 * QUICK_ELEMENTS_MAX).is_some();
+    if is_costly { session.turn_for(body).await } else { body }
+}
+
 /// An upper bound for the memory that the headers of a long line take when decoded. Each header has a colon.
 fn header_bytes(line: &[u8]) -> usize {
     const SHORT_BYTES_MAX: usize = 64 << 10;
-    const BYTES_PER_HEADER: usize = 240;
     if line.len() <= SHORT_BYTES_MAX {
         return 0;
     }
@@ -221,10 +232,7 @@ fn parse(line: &[u8]) -> Result<JsonMessage, String> {
     if line.state.is_some_and(|state| state.get() == r#""done""#) {
         return Err("the job is done, and its message is gone".to_owned());
     }
-    let payload = line.payload.map(|raw| match raw.get().starts_with('"') {
-        true => serde_json::from_str(raw.get()).map_err(|error| describe(&error)),
-        false => Ok(raw.get().to_owned()),
-    });
+    let payload = line.payload.map(text_of);
     if [&line.headers, &line.headers_base64].into_iter().flatten().map(|it| it.0.len()).sum::<usize>() > ELEMENTS_MAX {
         return Err(TOO_MANY.to_owned());
     }
@@ -260,7 +268,16 @@ fn parse(line: &[u8]) -> Result<JsonMessage, String> {
         let field = field.ok_or_else(|| format!("`base64` lists {name:?}, which is no field of the message"))?;
         *field = decode(name, &String::from_utf8_lossy(field))?;
     }
-    Ok(JsonMessage { message, left_ms: line.expires_ms.filter(|end_ms| *end_ms > 0).map(ms_until) })
+    let name = line.name.map(text_of).transpose()?;
+    Ok(JsonMessage { message, name, left_ms: line.expires_ms.filter(|end_ms| *end_ms > 0).map(ms_until) })
+}
+
+/// The content of a string, or the JSON text of another value.
+fn text_of(raw: &RawValue) -> Result<String, String> {
+    match raw.get().starts_with('"') {
+        true => serde_json::from_str(raw.get()).map_err(|error| describe(&error)),
+        false => Ok(raw.get().to_owned()),
+    }
 }
 
 fn ms_until(unix_ms: u64) -> u32 {
@@ -300,7 +317,7 @@ mod tests {
 
     fn messages(body: &[u8]) -> Result<Vec<Message>, Refusal> {
         let mut all = Vec::new();
-        super::messages(body, |line| all.push(line.message)).map(|()| all)
+        super::messages(&Account::new(0, 0, Arc::default()), body, |line| all.push(line.message)).map(|()| all)
     }
 
     #[test]

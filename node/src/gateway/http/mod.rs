@@ -8,6 +8,7 @@
 //! **Invariant:** an answer grows only as fast as its client reads. So a stalled reader holds one chunk of text.
 
 mod answer;
+mod enqueue_many;
 mod events;
 mod handover;
 mod http1;
@@ -21,6 +22,7 @@ mod push;
 pub(super) mod query;
 mod queue;
 mod read;
+mod recent;
 mod request;
 mod upgrade;
 mod values;
@@ -44,6 +46,7 @@ pub use self::lines::{JsonMessage, message_of_json};
 pub(crate) use self::pages::WebPages;
 use self::query::Query;
 use self::read::RequestBody;
+use crate::memory::account::Purpose;
 use crate::worker::Connection;
 
 /// The paths of all routes begin with this text.
@@ -173,7 +176,7 @@ async fn call(
         return events::subscribe(session, head.headers, query).await;
     }
     let session = session?;
-    let _query = session.hold(query.bytes())?;
+    let _query = session.account().take(Purpose::Request, query.bytes())?;
     match route {
         Route::Push(key) => push::push_one(session, key, query, &head.headers, body).await,
         Route::PushLines => push::push_lines(session, query, &head.headers, body).await,

@@ -18,8 +18,9 @@ use super::values::etag;
 use crate::gateway::batch::Batch;
 use crate::gateway::retry_key::{Kind, Numbers, RetryKey};
 use crate::gateway::trace::trace_of;
+use crate::memory::account::{Charge, Purpose};
 use crate::threads::Cell;
-use crate::worker::{Held, Session};
+use crate::worker::Session;
 
 /// The cause of a message that waits for the retry of an earlier request, and its reason.
 const EARLIER_REJECTED: &str = "EARLIER_REJECTED";
@@ -79,7 +80,8 @@ pub(super) async fn push_lines(
     body: RequestBody,
 ) -> Result<Response<HttpBody>, Failure> {
     let repeats = Repeats::of(&mut query, headers)?;
-    query.finish("producer and sequence")?;
+    check_untraced(&mut query, headers)?;
+    query.finish("producer, sequence and untraced")?;
     if headers.contains_key(header::IF_MATCH) || headers.contains_key(header::IF_NONE_MATCH) {
         return Err(Failure::malformed("give `if_offset` or `if_absent` in each message, and no conditional header"));
     }
@@ -87,9 +89,10 @@ pub(super) async fn push_lines(
     let may_repeat = !matches!(repeats, Repeats::Unrecognised);
     let is_array = Arc::new(Cell::new(false));
     let noted = is_array.clone();
+    let account = session.account().clone();
     let messages = move |body: Bytes, batch: &mut Batch| {
         noted.set(lines::is_array(&body));
-        lines::messages(&body, |line| batch.add_with_ttl(line.ttl_ms(), line.message))
+        lines::messages(&account, &body, |line| batch.add_with_ttl(line.ttl_ms(), line.message))
     };
     let outcomes =
         Outcomes::new(&session, push(&session, headers, (body, ErrorCode::BatchTooLarge), messages, repeats).await?);
@@ -105,6 +108,16 @@ pub(super) async fn push_lines(
     }
     let array = ["[".into()].into_iter().chain(Outcomes { has_commas: true, ..outcomes }).chain(["]\n".into()]);
     Ok(HttpBody::chunks(stream::iter(array.map(Ok))).respond(status, JSON))
+}
+
+/// Applies the parameter `untraced`. A client sets it for the messages of several callers, which must not share one trace.
+/// The client cannot see the trace context itself, because its instrumentation adds that later.
+pub(super) fn check_untraced(query: &mut Query, headers: &HeaderMap) -> Result<(), Failure> {
+    if query.switch("untraced")? && !trace_of(headers).is_empty() {
+        let reason = "the request has a traceparent, although it is `untraced`: send each message alone";
+        return Err(Failure { cause: Some("TRACED"), ..Failure::malformed(reason) });
+    }
+    Ok(())
 }
 
 /// A message without a payload, from the parameters `partition`, `priority` and `header`.
@@ -159,14 +172,18 @@ pub(super) async fn push(
     repeats: Repeats,
 ) -> Result<PushResponse, Refusal> {
     let turn = session.push_turn().await;
-    let body = read_body(session, body, too_large).await?;
+    let mut body = read_body(session, body, too_large).await?;
+    // Only a batch is parsed.
+    if too_large == ErrorCode::BatchTooLarge {
+        body = lines::turn_for(session, body).await;
+    }
     let retry_key = repeats.retry_key(session, Kind::Http, body.len()).await?;
     let mut batch = Batch::new(session, trace_of(headers), retry_key);
     messages(body, &mut batch)?;
     let ((ProducerId(producer_id), Sequence(sequence)), other_form) = repeats.numbers(batch.retry_key());
     let request = batch.finish(&PushRequest { producer_id, sequence, want_positions: true, ..PushRequest::default() });
     let Repeats::BySequence { producer, .. } = repeats else { return turn.push(request, other_form).await };
-    let request = session.counted(request);
+    let _kept = session.account().force(Purpose::Request, request.len());
     let attempt = async || {
         let response = turn.push(request.clone(), None).await?;
         if response.outcomes.iter().any(|it| it.kind() != OutcomeKind::Committed) {
@@ -249,13 +266,13 @@ struct Outcomes {
     /// The index of the next message.
     next: u32,
     has_commas: bool,
-    _held: Held,
+    _charge: Charge,
 }
 
 impl Outcomes {
     fn new(session: &Session, response: PushResponse) -> Self {
-        let held = session.count(size_of_val(&response.outcomes[..]) + size_of_val(&response.positions[..]));
-        Self { response, next: 0, has_commas: false, _held: held }
+        let bytes = size_of_val(&response.outcomes[..]) + size_of_val(&response.positions[..]);
+        Self { response, next: 0, has_commas: false, _charge: session.account().force(Purpose::Answer, bytes) }
     }
 
     /// The status of the first failure that a retry can mend, or else of the first failure.

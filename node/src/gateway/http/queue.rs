@@ -6,7 +6,8 @@ use broky_group::{GROUP_NAME_BYTES_MAX, Options};
 use broky_proto::error::{Cause, Refusal, Status};
 use broky_proto::job::ENQUEUED;
 use broky_proto::v1::{
-    ErrorCode, GroupAction, GroupChange, JobCounts, JobOutcome, JobsAction, JobsRequest, Message, NewJob, Schedule,
+    ErrorCode, GroupAction, GroupChange, JobCounts, JobOutcome, JobResult, JobsAction, JobsRequest, Message, NewJob,
+    Schedule,
 };
 use bytes::Bytes;
 use http::{HeaderMap, Response, StatusCode};
@@ -51,12 +52,12 @@ pub(super) async fn enqueue(
     check_encoding(headers)?;
     message.payload = read_body(session, body, ErrorCode::MessageTooLarge).await?;
     // A retry has another trace, so the caller's id must not depend on it.
-    let numbered = numbered(session, &repeats, &job.encode_to_vec(), Some(&message)).await?;
+    let numbered = numbered(session, &repeats, &job.encode_to_vec(), &[&message]).await?;
     let bytes_max = session.topology().borrow().message_bytes_max as usize;
     add_trace(&mut message, &trace_of(headers), bytes_max.saturating_sub(GROUP_NAME_BYTES_MAX));
     let new_jobs = vec![NewJob { message: Some(message), ..job }];
     let action = JobsAction::Enqueue.into();
-    order(session, JobsRequest { group, action, new_jobs, is_queue, ..numbered }).await
+    order(session, JobsRequest { group, action, new_jobs, is_queue, ..numbered }, only_result).await
 }
 
 /// Cancels the job with a name.
@@ -70,9 +71,9 @@ pub(super) async fn cancel(
     let repeats = Repeats::of(&mut query, headers)?;
     query.finish("name, producer and sequence")?;
     let name = name.ok_or_else(|| Failure::malformed("give the name of the job"))?;
-    let numbered = numbered(session, &repeats, name.as_bytes(), None).await?;
+    let numbered = numbered(session, &repeats, name.as_bytes(), &[]).await?;
     let action = JobsAction::Cancel.into();
-    order(session, JobsRequest { group, action, name, ..numbered }).await
+    order(session, JobsRequest { group, action, name, ..numbered }, only_result).await
 }
 
 /// Counts the jobs in each state.
@@ -150,36 +151,50 @@ fn schedule(query: &mut Query) -> Result<Option<Schedule>, Failure> {
     }))
 }
 
-/// A request with the caller's id and sequence. An `Idempotency-Key` counts together with `terms` and `message`.
-async fn numbered(
+/// A request with the caller's id and sequence. An `Idempotency-Key` counts together with `terms` and `messages`.
+pub(super) async fn numbered(
     session: &Session,
     repeats: &Repeats,
     terms: &[u8],
-    message: Option<&Message>,
+    messages: &[&Message],
 ) -> Result<JobsRequest, Refusal> {
-    let mut retry_key =
-        repeats.retry_key(session, Kind::Order(terms), message.map_or(0, |it| it.payload.len())).await?;
-    if let (Some(retry_key), Some(message)) = (&mut retry_key, message) {
-        retry_key.add_message(message);
+    let payload_bytes = messages.iter().map(|message| message.payload.len()).sum();
+    let mut retry_key = repeats.retry_key(session, Kind::Order(terms), payload_bytes).await?;
+    if let Some(retry_key) = &mut retry_key {
+        messages.iter().for_each(|message| retry_key.add_message(message));
     }
     let ((caller, sequence), other) = repeats.numbers(retry_key.as_ref());
     let other_caller_id = other.map_or(0, |(caller, _)| caller.0);
     Ok(JobsRequest { caller_id: caller.0, other_caller_id, sequence: sequence.0, ..JobsRequest::default() })
 }
 
-/// Sends an enqueue or a cancellation, and answers with its only outcome.
-async fn order(session: &Session, request: JobsRequest) -> Result<Response<HttpBody>, Failure> {
+/// Sends an enqueue or a cancellation, and makes the response from its results.
+pub(super) async fn order(
+    session: &Session,
+    request: JobsRequest,
+    answer: impl FnOnce(Vec<JobResult>) -> Result<Response<HttpBody>, Failure>,
+) -> Result<Response<HttpBody>, Failure> {
     if let Err(refusal) = session.check_reach(&request.group, false) {
         return Ok(failed("rejected", &failure(refusal)));
     }
-    let result = match session.jobs(request).await {
-        Ok(mut response) => response.outcomes.pop().unwrap_or_default(),
+    match session.jobs(request).await {
+        Ok(response) => answer(response.outcomes),
         // A coordinator may have committed the request before it has failed.
         Err(refusal) if refusal.code.status() == Status::Unavailable => {
-            return Ok(failed("unknown", &failure(refusal).with_status(StatusCode::GATEWAY_TIMEOUT)));
+            Ok(failed("unknown", &failure(refusal).with_status(StatusCode::GATEWAY_TIMEOUT)))
         }
-        Err(refusal) => return Err(failure(refusal)),
-    };
+        Err(refusal) => Err(failure(refusal)),
+    }
+}
+
+fn only_result(mut results: Vec<JobResult>) -> Result<Response<HttpBody>, Failure> {
+    let mut json = Json::default();
+    let status = write_result(json.raw("{"), results.pop().unwrap_or_default())?;
+    Ok(respond(json, status))
+}
+
+/// Writes the fields of a result into an open object. Returns its status.
+pub(super) fn write_result(json: &mut Json, result: JobResult) -> Result<StatusCode, Failure> {
     let outcome = match result.outcome() {
         JobOutcome::Added => "added",
         JobOutcome::Ignored => "ignored",
@@ -188,11 +203,14 @@ async fn order(session: &Session, request: JobsRequest) -> Result<Response<HttpB
         JobOutcome::Stopped => "stopped",
         JobOutcome::Running => "running",
         JobOutcome::Missing => "missing",
-        JobOutcome::Rejected => return Ok(failed("rejected", &Failure::new(result.code(), result.reason))),
+        JobOutcome::Rejected => {
+            let failure = Failure::new(result.code(), result.reason);
+            failure.describe(json.field("outcome", "rejected"));
+            return Ok(failure.status);
+        }
         JobOutcome::Unspecified => return Err(Failure::new(ErrorCode::Unspecified, "the outcome is unknown")),
     };
-    let mut json = Json::default();
-    json.raw("{").field("outcome", outcome);
+    json.field("outcome", outcome);
     if result.offset > 0 {
         json.field("id", &format!("{ENQUEUED}:{}", result.offset));
     }
@@ -202,7 +220,7 @@ async fn order(session: &Session, request: JobsRequest) -> Result<Response<HttpB
     if !result.next_due_ms.is_empty() {
         json.field("next_due_ms", &result.next_due_ms);
     }
-    Ok(respond(json, StatusCode::OK))
+    Ok(StatusCode::OK)
 }
 
 fn failure(refusal: Refusal) -> Failure {

@@ -20,6 +20,7 @@ use http_body_util::Either;
 use tokio::sync::oneshot;
 
 use super::answer::Failure;
+use crate::memory::account::Purpose;
 use crate::worker::Session;
 
 /// How long the node discards the rest of a body before it rejects the request.
@@ -110,7 +111,7 @@ pub(super) async fn read_body(
         });
         let Some(frame) = next.await? else {
             whole.rest = None;
-            return Ok(session.counted(bytes.into()));
+            return Ok(session.account().force(Purpose::Request, bytes.len()).attach(bytes.into()));
         };
         let frame = frame.map_err(|error| incomplete(&*error))?;
         if let Some(data) = frame.data_ref() {

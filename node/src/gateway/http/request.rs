@@ -19,6 +19,7 @@ use super::push::{Repeats, envelope, push, with_payload};
 use super::query::Query;
 use super::read::{RequestBody, check_encoding};
 use crate::gateway::deliveries::{Deliveries, Item};
+use crate::memory::account::Purpose;
 use crate::worker::Session;
 
 const TIMEOUT_MS_DEFAULT: u32 = 10_000;
@@ -49,7 +50,8 @@ pub(super) async fn request(
         }
         // The copy releases the shard's memory, which a client that does not read would hold.
         None => {
-            let payload = session.charged(Bytes::copy_from_slice(&reply.payload)).map_err(unanswered)?;
+            session.account().check(Purpose::Answer, reply.payload.len()).map_err(unanswered)?;
+            let payload = Bytes::copy_from_slice(&reply.payload);
             let mut response = HttpBody::Whole(payload).respond(StatusCode::OK, "application/octet-stream");
             let traced =
                 |name| Some((HeaderName::from_static(name), HeaderValue::from_bytes(reply.headers.get(name)?).ok()?));

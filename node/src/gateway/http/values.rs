@@ -18,12 +18,11 @@ use super::json::Json;
 use super::query::Query;
 use crate::gateway::deliveries::{Deliveries, Item};
 use crate::gateway::value::{IDLE_HEARTBEATS_MAX, NO_VALUE, read_value, unavailable};
-use crate::memory::clients::Charge;
+use crate::memory::account::{Charge, Purpose};
 use crate::worker::Session;
 
-/// The memory of a sent key, and the number of keys that the charge of the call covers.
+/// The memory of a sent key.
 const KEY_BYTES: usize = 11;
-const UNCHARGED_KEYS_MAX: usize = 256;
 
 pub(super) async fn values(
     session: &Session,
@@ -45,7 +44,7 @@ pub(super) async fn values(
     };
     // Until the first chunk is sent, an error can still have its status.
     let first = values.next().await.transpose()?;
-    Ok(HttpBody::charged_chunks(session.clone(), stream::iter(first.map(Ok)).chain(values))
+    Ok(HttpBody::checked_chunks(session.clone(), stream::iter(first.map(Ok)).chain(values))
         .respond(StatusCode::OK, JSON))
 }
 
@@ -66,7 +65,7 @@ pub(super) async fn value(
     let tag = etag(value.offset);
     let (status, payload) = match has_tag(headers, &tag.1) {
         true => (StatusCode::NOT_MODIFIED, Bytes::new()),
-        false => (StatusCode::OK, session.charged_read(Bytes::copy_from_slice(&value.payload))?),
+        false => (StatusCode::OK, Bytes::copy_from_slice(&value.payload)),
     };
     let mut response = HttpBody::Whole(payload).respond(status, "application/octet-stream");
     response.headers_mut().extend([tag]);
@@ -106,8 +105,8 @@ impl Values {
             Item::Message(Part::Retained, value) => {
                 self.idle_heartbeats = 0;
                 let partition = if value.key_partition.is_empty() { &value.key } else { &value.key_partition };
-                if self.sent.len() == self.sent.capacity() && self.sent.len() > UNCHARGED_KEYS_MAX {
-                    self.charges.push(self.session.charge_reader(self.sent.len() * KEY_BYTES)?);
+                if self.sent.len() == self.sent.capacity() {
+                    self.charges.push(self.session.account().take(Purpose::Answer, self.sent.len() * KEY_BYTES)?);
                     self.sent.reserve(1);
                 }
                 if self.sent.insert(self.hasher.hash_one((&value.key, partition))) {

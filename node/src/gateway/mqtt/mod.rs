@@ -18,7 +18,7 @@ pub(super) use self::websocket::WebSocket;
 use super::sniff::{HTTP1_STALL_MAX, Replayed, dismiss};
 use super::{FIRST_REQUEST_TIMEOUT, REFUSAL_TIME, Room};
 use crate::access::Credential;
-use crate::memory::clients::Purpose;
+use crate::memory::account::Purpose;
 use crate::worker::{Connection, Session};
 
 /// The memory of a connection, in addition to the charge of its call.
@@ -111,7 +111,7 @@ async fn read_connect(connection: &Connection, stream: &mut dyn Transport) -> Op
     let mut charges = Vec::new();
     while matches!(decode_connect(&unread), Ok(None)) {
         if unread.len() == unread.capacity() {
-            let Ok(charge) = connection.charge(Purpose::Connection, unread.len()) else { break };
+            let Ok(charge) = connection.account().take(Purpose::Connection, unread.len()) else { break };
             charges.push(charge);
             unread.reserve(unread.len());
         }

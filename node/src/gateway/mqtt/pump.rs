@@ -13,7 +13,8 @@ use tokio::io::ReadBuf;
 use tokio::time::{Sleep, sleep};
 
 use super::Transport;
-use crate::memory::clients::{Charge, Purpose};
+use crate::memory::account::{Charge, Purpose};
+use crate::memory::process::{Pressure, pressure};
 use crate::worker::{Arrival, Connection, MqttCall};
 
 const READ_BYTES: usize = 16 << 10;
@@ -21,8 +22,10 @@ const READ_BYTES: usize = 16 << 10;
 const ROUNDS_MAX: usize = 32;
 /// The time for the last packets of a connection, and for a write for which the node has no memory.
 const GRACE: Duration = Duration::from_secs(2);
-/// The messages that can wait behind a write, in the broker and in TLS.
-const BACKLOG_BYTES: usize = 288 << 10;
+/// The messages that can wait behind a write in the broker.
+const BACKLOG_BYTES: usize = 256 << 10;
+/// The client may take a write of this size a moment later. So it needs no room for answers, which pressure makes scarce.
+const USUAL_WRITE_BYTES: usize = 64 << 10;
 const NO_MEMORY: Fault = Reason::QUOTA_EXCEEDED.because("the node has no memory for the packets of the client");
 
 thread_local! {
@@ -71,6 +74,11 @@ impl Pump {
         if !is_ending && self.unsent.as_ref().is_none_or(|unsent| unsent.charge.is_some()) {
             self.deadline = None;
             return Poll::Pending;
+        }
+        // A write without a charge can keep a copy of a large message.
+        if !is_ending && pressure() != Pressure::None {
+            self.call.fail(NO_MEMORY);
+            return Poll::Ready(());
         }
         self.deadline
             .get_or_insert_with(|| Box::pin(sleep(GRACE)))
@@ -123,7 +131,7 @@ impl Pump {
         if self.unread.is_empty() {
             self.unread = BytesMut::new();
         } else {
-            self.unread_charge = Some(connection.charge(Purpose::Call, small_bytes).map_err(|_| NO_MEMORY)?);
+            self.unread_charge = Some(connection.account().take(Purpose::Call, small_bytes).map_err(|_| NO_MEMORY)?);
         }
         self.arrival.note_buffered(self.unread.len() - small_bytes).map_err(|_| NO_MEMORY)?;
         match self.arrival.poll_timeout(cx) {
@@ -148,11 +156,12 @@ impl Pump {
         for _ in 0..ROUNDS_MAX {
             buffer.clear();
             let Some(output) = self.call.write(buffer) else { return Poll::Ready(()) };
-            let held_bytes = BACKLOG_BYTES + buffer.len() + output.payload.len();
+            let write_bytes = buffer.len() + output.payload.len();
             let mut bytes = buffer.as_slice().chain(output.payload);
             if write_all(cx, stream, &mut bytes).is_pending() {
                 let (head, payload) = bytes.into_inner();
-                let charge = connection.charge(Purpose::Reader, held_bytes).ok();
+                let purpose = if write_bytes <= USUAL_WRITE_BYTES { Purpose::Reader } else { Purpose::Answer };
+                let charge = connection.account().take(purpose, BACKLOG_BYTES + write_bytes).ok();
                 self.unsent = Some(Box::new(Unsent { bytes: Bytes::copy_from_slice(head).chain(payload), charge }));
                 return Poll::Pending;
             }

@@ -11,7 +11,7 @@ use tungstenite::protocol::{Role, WebSocketConfig, WebSocketContext};
 use tungstenite::{Error, Message};
 
 use crate::gateway::sniff::Replayed;
-use crate::memory::clients::{Charge, Purpose};
+use crate::memory::account::{Charge, Purpose};
 use crate::worker::Connection;
 
 /// The buffers of tungstenite never shrink, so the node reads and writes in small steps.
@@ -104,9 +104,9 @@ impl Read for Polled<'_, '_, '_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Self(socket, cx) = self;
         if socket.message_bytes > socket.charged_bytes {
-            socket
-                .charges
-                .push(socket.connection.charge(Purpose::Reader, socket.charged_bytes).map_err(io::Error::other)?);
+            socket.charges.push(
+                socket.connection.account().take(Purpose::Reader, socket.charged_bytes).map_err(io::Error::other)?,
+            );
             socket.charged_bytes *= 2;
         }
         let mut buffer = ReadBuf::new(buffer);

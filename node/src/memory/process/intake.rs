@@ -30,7 +30,7 @@ const WAIT_MIN: Duration = Duration::from_secs(2);
 /// Under critical pressure, a heavy connection waits only this fraction of its time. The kernel may still be buffering its bytes.
 const CRITICAL_DIVISOR: u32 = 32;
 /// Under high pressure, the process gives one pass in each period. A pass allows reads of this size.
-const PASS_PERIOD: Duration = Duration::from_millis(100);
+pub(crate) const PASS_PERIOD: Duration = Duration::from_millis(100);
 const PASS_BYTES: usize = 1 << 20;
 
 static PASSES: Passes = Passes(Mutex::new(None));
@@ -86,7 +86,7 @@ impl Intake {
             return true;
         }
         self.pass_bytes = PASS_BYTES;
-        self.pass_until = passes.take(now);
+        self.pass_until = passes.take(now, PASS_PERIOD);
         self.pass_until.is_some()
     }
 
@@ -109,12 +109,12 @@ impl Intake {
 
 impl Passes {
     /// Returns the end of a new pass, unless the previous one still lasts.
-    pub(crate) fn take(&self, now: Instant) -> Option<Instant> {
+    pub(crate) fn take(&self, now: Instant, period: Duration) -> Option<Instant> {
         let mut due = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if due.is_some_and(|due| now < due) {
             return None;
         }
-        *due = Some(now + PASS_PERIOD);
+        *due = Some(now + period);
         *due
     }
 }

@@ -4,8 +4,9 @@
 //! node measures the process, and answers in three steps as it nears the limit ([`marks`]):
 //!
 //! 1. The allocator returns its free memory, and the shards evict history for the rest of the excess. They also compact
-//!    their values.
-//! 2. Clients that send much wait, and their large requests are rejected ([`intake`]).
+//!    their values and jobs.
+//! 2. Clients that send much wait, and their large requests are rejected ([`intake`]). Slow readers are closed
+//!    ([`super::unsent`]), and the history gives up more ([`floor`]).
 //! 3. All clients wait.
 //!
 //! One request can take more than the margin of those steps when it is decoded. So it first needs a [`Reservation`].
@@ -15,6 +16,7 @@
 //!
 //! The state is global, because its subject is the process. A node that shares its process with others installs no [`Guard`].
 
+mod floor;
 mod intake;
 mod marks;
 
@@ -29,10 +31,11 @@ use broky_proto::v1::ErrorCode;
 use broky_shard::Budget;
 use tokio::sync::{Notify, watch};
 
-pub(crate) use self::intake::{Intake, Passes};
+use self::floor::Floor;
+pub(crate) use self::intake::{Intake, PASS_PERIOD, Passes};
 use self::marks::{Marks, unused_floor_bytes};
 use crate::facts::shortages::{Cause, Shortages};
-use crate::memory::clients::ClientMemory;
+use crate::memory::account::Account;
 use crate::memory::limits::{MemoryLimit, process_limit_bytes};
 use crate::platform::anonymous_bytes;
 
@@ -88,7 +91,7 @@ pub(crate) struct Guard {
     /// The number of node threads.
     threads: usize,
     budget: Budget,
-    clients: Arc<ClientMemory>,
+    clients: Arc<Account>,
     shortages: Arc<Shortages>,
     /// The traffic that may pass before the next measurement.
     allowed_bytes: AtomicUsize,
@@ -115,16 +118,20 @@ struct Latest {
     critical_since: Option<Instant>,
     /// The size of the latest rejected reservation, and its time.
     rejected: (usize, Instant),
+    floor: Floor,
+    /// The part of `--memory` that the system's limit allows, and the part for values and groups.
+    fitting_bytes: usize,
+    kept_bytes: usize,
 }
 
 /// Room in the process for decoding one request. Dropping it frees the room.
-#[derive(Default)]
-pub(crate) struct Reservation(usize);
+#[derive(Default, Debug)]
+pub(super) struct Reservation(usize);
 
 impl Reservation {
     /// # Errors
     /// `Overloaded` when the process lacks the room now. The history then gives way, so that a retry can succeed.
-    pub(crate) fn new(bytes: usize) -> Result<Self, Refusal> {
+    pub(super) fn new(bytes: usize) -> Result<Self, Refusal> {
         let Some(guard) = GUARD.get().filter(|_| bytes > UNRESERVED_BYTES_MAX) else { return Ok(Self::default()) };
         let mut latest = guard.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let needed_bytes = guard.measure(&mut latest) + guard.reserved_bytes.load(Relaxed) + bytes;
@@ -200,7 +207,7 @@ impl Guard {
         release: fn(),
         threads: usize,
         budget: Budget,
-        clients: Arc<ClientMemory>,
+        clients: Arc<Account>,
         shortages: Arc<Shortages>,
     ) {
         let Some(system) = MemoryLimit::current().filter(|_| anonymous_bytes().is_some()) else { return };
@@ -212,6 +219,9 @@ impl Guard {
             kernel_bytes: 0,
             critical_since: None,
             rejected: (0, now),
+            floor: Floor::new(now),
+            fitting_bytes: budget.limit_bytes(),
+            kept_bytes: system.most_for_kept(),
         });
         let lowered = watch::Sender::new(());
         let allowed_bytes = AtomicUsize::new(0);
@@ -256,8 +266,16 @@ impl Guard {
         }
         tracing::info!(bytes, "the memory limit of the process has changed");
         let memory_bytes = if limit.bytes < self.system.bytes { limit.most_for_messages() } else { usize::MAX };
-        self.budget.fit_into(memory_bytes, limit.most_for_kept());
-        self.check();
+        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        latest.fitting_bytes = memory_bytes.min(self.budget.limit_bytes());
+        latest.kept_bytes = limit.most_for_kept();
+        self.fit_budget(&latest);
+        self.measure(&mut latest);
+    }
+
+    fn fit_budget(&self, latest: &Latest) {
+        self.budget.fit_into(latest.floor.fitting_bytes(latest.fitting_bytes), latest.kept_bytes);
+        self.lowered.send_replace(());
     }
 
     /// Whether all clients have had to wait for so long that they are better off at another node.
@@ -290,7 +308,8 @@ impl Guard {
 
     /// The memory that the process may use now.
     pub(crate) fn limit_bytes(&self) -> usize {
-        process_limit_bytes(self.budget.limit_bytes(), self.clients.used_bytes()).min(self.system_bytes.load(Relaxed))
+        process_limit_bytes(self.budget.limit_bytes(), self.clients.connection_bytes())
+            .min(self.system_bytes.load(Relaxed))
     }
 
     /// The part of `--memory` that the rest of the process needs now.
@@ -374,6 +393,9 @@ impl Guard {
         latest.measured_at = Instant::now();
         latest.critical_since =
             (pressure == Pressure::Critical).then(|| latest.critical_since.unwrap_or(latest.measured_at));
+        if latest.floor.handle_pressure(latest.measured_at, pressure != Pressure::None) {
+            self.fit_budget(latest);
+        }
         self.measured.notify_one();
         promised_bytes
     }

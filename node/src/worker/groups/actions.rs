@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::Driver;
 use super::call::ResponseSender;
 use crate::facts::shortages::Cause;
-use crate::memory::clients::Purpose;
+use crate::memory::account::Purpose;
 use crate::threads::{OwnedTask, spawn};
 use crate::worker::Errand;
 use crate::worker::Worker;
@@ -82,8 +82,8 @@ impl Driver {
                     self.tell(|coordinator, host, out| coordinator.handle_call_full(host, id, out));
                 }
             }
-            Action::Show(id, response) => match self.0.clients.memory.charge_answer(Purpose::Repeatable, response) {
-                Ok(response) => self.carry_out(Action::Respond(id, response)),
+            Action::Show(id, response) => match self.0.clients.account.check(Purpose::Answer, response.len()) {
+                Ok(()) => self.carry_out(Action::Respond(id, response)),
                 Err(refusal) => self.carry_out(Action::End(id, Some(refusal))),
             },
             Action::Heartbeat(id, response) => {
@@ -103,6 +103,10 @@ impl Driver {
             Action::AskStarts(id) => drop(spawn(self.clone().ask_starts(id))),
             Action::AskEnds(id, vbuckets) => drop(spawn(self.clone().ask_ends(id, vbuckets))),
             Action::Claim(group, bytes) => self.0.act_quickly(|shard, _| shard.claim(group.as_str(), bytes)),
+            Action::CountSaving(bytes) => {
+                let shard = self.0.shard.read();
+                shard.config().memory.set_saving_bytes(shard.config().shard, bytes);
+            }
             Action::RequestRound => self.0.allowances.request_round(),
             Action::SaveDefinition(name) => self.0.facts.definitions.note_changed(&name),
             Action::Note(name, note) => self.report_note(name, note),

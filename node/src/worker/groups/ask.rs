@@ -11,7 +11,9 @@ use broky_proto::v1::{ConsumeRequest, ConsumeResponse, ErrorCode, JobsAction, Jo
 use prost::Message as _;
 use ring::rand::{SystemRandom, generate};
 
-use super::Driver;
+use super::{CallKind, Driver};
+use crate::memory::account::Purpose;
+use crate::worker::is_costly;
 
 /// The wait for a response, besides the wait that the request asks for. The coordinator gives up earlier.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -76,7 +78,7 @@ impl Driver {
         let vbucket = vbucket_of(name, self.0.shard.read().config().vbuckets);
         let epoch = self.0.peers.map().vbucket(vbucket).map(|it| it.epoch.0);
         let mut topology = self.0.clients.topology.clone();
-        self.pass_call(name, call)?;
+        self.pass_call(name, CallKind::Single, call)?;
         let response = tokio::select! {
             biased;
             response = poll_fn(|cx| responses.poll_next(cx)) => response,
@@ -90,8 +92,13 @@ impl Driver {
                 format!("group {name}: the coordinator has not confirmed the change; retry"),
             )
         };
-        let framed = response.ok_or_else(unknown)??;
-        ConsumeResponse::decode(framed.slice(PREFIX_LEN..)).map_err(|_| unknown())
+        let mut encoded = response.ok_or_else(unknown)??.slice(PREFIX_LEN..);
+        // The headers are in the messages of the jobs of the response.
+        if is_costly(&encoded, 3) {
+            let _charge = self.0.clients.account.force(Purpose::Answer, encoded.len());
+            encoded = self.0.clients.decoding.turn_for(encoded).await;
+        }
+        ConsumeResponse::decode(encoded).map_err(|_| unknown())
     }
 }
 

@@ -12,6 +12,9 @@ use broky_proto::error::Refusal;
 use bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc};
 
+use crate::memory::account::Account;
+use crate::memory::unsent::{Debt, Unsent};
+
 /// When this many requests of a member wait for the coordinator, the node stops reading the call.
 const REQUESTS_MAX: usize = 16;
 /// Extra room in a member's queue of responses, for a few unusually long responses: 8 MiB.
@@ -32,6 +35,7 @@ pub(crate) struct ResponseSender {
     /// Has one permit for each byte that still fits into the queue.
     room: Arc<Semaphore>,
     bytes_max: usize,
+    unsent: Arc<Unsent>,
 }
 
 /// The receiving end of the responses to a member.
@@ -39,6 +43,9 @@ pub(crate) struct ResponseSender {
 pub(crate) struct ResponseReceiver {
     queue: mpsc::UnboundedReceiver<Queued>,
     room: Arc<Semaphore>,
+    unsent: Arc<Unsent>,
+    /// The reason for which the queued responses were dropped.
+    discarded: Option<Refusal>,
     is_over: bool,
 }
 
@@ -48,6 +55,7 @@ struct Queued {
     response: Result<Bytes, Refusal>,
     /// The bytes of queue capacity that this response occupies until the receiver takes it.
     cost: usize,
+    _debt: Debt,
 }
 
 /// The queue of responses is full, because the member does not read its messages.
@@ -62,13 +70,15 @@ impl MemberCall {
     /// When the response queue is full, the call ends. The queue holds twice as many message bytes as a group may keep
     /// in memory, so one copy of every unsettled message fits. It fills only when a member stops reading, and the group
     /// keeps redelivering to that member.
-    pub(crate) fn new(memory_bytes: usize) -> (Self, mpsc::Sender<Bytes>, ResponseReceiver) {
+    pub(crate) fn new(memory_bytes: usize, account: Arc<Account>) -> (Self, mpsc::Sender<Bytes>, ResponseReceiver) {
         let bytes_max = (memory_bytes / 2).min(2 * MESSAGE_BYTES_HELD_MAX) + LONG_RESPONSES_BYTES;
         let (to_coordinator, requests) = mpsc::channel(REQUESTS_MAX);
         let (queue, queued) = mpsc::unbounded_channel();
         let room = Arc::new(Semaphore::new(bytes_max));
-        let responses = ResponseSender { queue, room: room.clone(), bytes_max };
-        (Self { requests, responses }, to_coordinator, ResponseReceiver { queue: queued, room, is_over: false })
+        let unsent = Unsent::new(account);
+        let responses = ResponseSender { queue, room: room.clone(), bytes_max, unsent: unsent.clone() };
+        let receiver = ResponseReceiver { queue: queued, room, unsent, discarded: None, is_over: false };
+        (Self { requests, responses }, to_coordinator, receiver)
     }
 }
 
@@ -98,6 +108,11 @@ impl ResponseSender {
         }
     }
 
+    /// Waits until the queue is not full, or the receiver is gone.
+    pub(in crate::worker) async fn until_room(&self) {
+        drop(self.room.acquire().await);
+    }
+
     /// Ends the call after the responses that are already in the queue.
     pub(crate) fn end(&self, refusal: Refusal) {
         self.put(Err(refusal), 0);
@@ -109,8 +124,9 @@ impl ResponseSender {
     }
 
     fn put(&self, response: Result<Bytes, Refusal>, cost: usize) {
+        let debt = self.unsent.owe(response.as_ref().map_or(0, Bytes::len));
         // The send fails when the client's call has ended.
-        let _ = self.queue.send(Queued { response, cost });
+        let _ = self.queue.send(Queued { response, cost, _debt: debt });
     }
 }
 
@@ -120,12 +136,29 @@ impl ResponseReceiver {
         if self.is_over {
             return Poll::Ready(None);
         }
+        if let Some(refusal) = self.discarded.take() {
+            self.is_over = true;
+            return Poll::Ready(Some(Err(refusal)));
+        }
         let next = ready!(self.queue.poll_recv(cx));
         self.is_over = next.as_ref().is_none_or(|queued| queued.response.is_err());
-        Poll::Ready(next.map(|Queued { response, cost }| {
+        Poll::Ready(next.map(|Queued { response, cost, .. }| {
             self.room.add_permits(cost);
+            self.unsent.note_written(cost);
             response
         }))
+    }
+
+    /// The responses in the queue.
+    pub(in crate::worker) fn unsent(&self) -> Arc<Unsent> {
+        self.unsent.clone()
+    }
+
+    /// Drops all present and later responses. The receiver gets `refusal` instead.
+    pub(in crate::worker) fn discard(&mut self, refusal: Refusal) {
+        self.queue.close();
+        while self.queue.try_recv().is_ok() {}
+        self.discarded = Some(refusal);
     }
 }
 

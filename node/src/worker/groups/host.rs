@@ -9,6 +9,7 @@ use broky_records::ShardView;
 
 use crate::allowances::Allowances;
 use crate::facts::Facts;
+use crate::memory::account::{Account, Crowding};
 use crate::worker::now_unix_ns;
 use crate::worker::peer::peers::Peers;
 use crate::worker::service::Service;
@@ -20,6 +21,7 @@ pub(super) struct WorkerHost<'a> {
     pub(super) facts: &'a Facts,
     pub(super) allowances: &'a Allowances,
     pub(super) service: &'a Service,
+    pub(super) account: &'a Account,
 }
 
 impl Host for WorkerHost<'_> {
@@ -48,6 +50,10 @@ impl Host for WorkerHost<'_> {
 
     fn is_cut_from(&self, vbucket: VBucketId) -> bool {
         self.service.is_cut_from(self.shard.1, vbucket)
+    }
+
+    fn is_crowded(&self) -> bool {
+        self.account.crowding() == Some(Crowding::Severe)
     }
 
     fn patterns(&self) -> &dyn Patterns {

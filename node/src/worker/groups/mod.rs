@@ -15,6 +15,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use atomic_refcell::AtomicRefCell;
 use broky_group::{
@@ -27,15 +28,17 @@ use broky_host::worker::OwnerTicket;
 use broky_proto::id::Lineage;
 use broky_proto::time::Timestamp;
 use broky_records::{NodeRoom, ShardView as _};
-pub(crate) use call::{MemberCall, ResponseReceiver};
+pub(crate) use call::{MemberCall, ResponseReceiver, ResponseSender};
 use tokio::sync::{Notify, oneshot};
 
 use self::actions::Call;
 use self::host::WorkerHost;
+pub(super) use self::route::CallKind;
+use super::decoding::QUICK_TURN_MAX;
 use super::records::Polls;
 use super::{Worker, WorkerConfig, now_unix_ns};
 use crate::helpers::words::shutting_down;
-use crate::memory::process::Reservation;
+use crate::memory::account::Purpose;
 use crate::threads::{Cell, spawn};
 
 /// The coordinator of a worker, with its calls and subscriptions.
@@ -91,11 +94,15 @@ impl Driver {
         let _reading = groups.polls.start(self.clone());
         loop {
             groups.timeout.set(None);
+            let begun = Instant::now();
             self.tell(Coordinator::handle_timeout);
+            let length = begun.elapsed();
             let next = groups.coordinator.borrow().next_timeout();
             groups.timeout.set(next);
             match next.map(|next| next.since(self.0.peers.now())) {
                 None => std::future::pending().await,
+                // Each list of a crowd can take such a turn. Other clients would advance by only one step between two of them.
+                Some(wait) if wait.is_zero() && length > QUICK_TURN_MAX => tokio::time::sleep(length / 2).await,
                 Some(wait) if wait.is_zero() => tokio::task::yield_now().await,
                 Some(wait) => drop(tokio::time::timeout(wait, groups.hastened.notified()).await),
             }
@@ -104,6 +111,11 @@ impl Driver {
 
     pub(super) fn handle_map(&self) {
         self.tell(Coordinator::handle_map);
+    }
+
+    /// See [`Coordinator::handle_moved`].
+    pub(super) fn handle_moved(&self, key: &[u8]) {
+        self.look(|shard| self.0.groups.coordinator.borrow_mut().handle_moved(shard, key));
     }
 
     /// Ends all groups because the node stops.
@@ -116,7 +128,7 @@ impl Driver {
         spawn(async move {
             let Some(first) = requests.recv().await else { return };
             let opened = Weighed::new(first).and_then(|first| {
-                let _held = Reservation::new(first.decoded_bytes())?;
+                let _held = self.0.clients.account.take(Purpose::Decoding, first.decoded_bytes())?;
                 self.tell(|coordinator, host, out| coordinator.open_call(host, first, out))
             });
             match opened {
@@ -184,6 +196,7 @@ impl Driver {
                 facts: &self.0.facts,
                 allowances: &self.0.allowances,
                 service: &self.0.clients.service,
+                account: &self.0.clients.account,
             };
             input(&mut groups.coordinator.borrow_mut(), &mut host, &mut out)
         });

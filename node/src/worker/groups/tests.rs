@@ -1,5 +1,6 @@
 //! Tests of groups, on a worker without connections.
 
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
@@ -113,6 +114,25 @@ async fn first_join_waits_until_each_living_node_has_the_gate() {
             driver.0.allowances.demands().note_answered(me, round.number());
         };
         tokio::join!(Member::join(&driver, join()), answering).0.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn seeks_beyond_a_few_at_once_are_refused_and_can_be_repeated() {
+    with_driver(async |_, driver| {
+        let _member = Member::join(&driver, join()).await.unwrap();
+        let seek = async || {
+            let (call, requests, responses) = driver.new_call();
+            driver.clone().serve(call);
+            let mut caller = Member { requests, responses };
+            let action = v1::GroupAction::SeekLive.into();
+            caller.send(Request::Change(v1::GroupChange { group: "g".into(), action, ..Default::default() })).await;
+            caller.next().await.unwrap().err().map(|refusal| refusal.code)
+        };
+        let refusals = futures_util::future::join_all((0..20).map(|_| seek())).await;
+        assert_eq!(BTreeSet::from_iter(refusals), [None, Some(ErrorCode::Overloaded)].into());
+        assert_eq!(seek().await, None);
     })
     .await;
 }

@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 
 use super::{Driver, notes};
 use crate::threads::spawn;
+use crate::worker::groups::CallKind;
 use crate::worker::records::{self, Owner, Polls};
 use crate::worker::{Groups, Worker};
 
@@ -79,7 +80,7 @@ impl Driver {
         };
         let receiving = async {
             let passed = async {
-                groups.pass_call(&group_name(&group)?, call)?;
+                groups.pass_call(&group_name(&group)?, CallKind::Lasting, call)?;
                 loop {
                     let frame = poll_fn(|cx| responses.poll_next(cx)).await.ok_or_else(ended)??;
                     self.tell(|broker, node| broker.handle_response(node, ticket, &Ok(frame)));

@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 
 use super::{Driver, Served};
 use crate::threads::{OwnedTask, spawn};
+use crate::worker::groups::CallKind;
 use crate::worker::{Groups, MemberCall, ToWorker};
 
 /// The frames that may wait for the dialling end.
@@ -38,7 +39,13 @@ impl Driver {
                 let _ = inbox.send(ToWorker::MqttLink(call));
                 None
             }
-            None => Some(OwnedTask(spawn(Groups::of(&self.0).relay(None, call, place.member, ShardId(place.worker))))),
+            None => Some(OwnedTask(spawn(Groups::of(&self.0).relay(
+                None,
+                CallKind::Lasting,
+                call,
+                place.member,
+                ShardId(place.worker),
+            )))),
         };
         let receiving = async {
             while let Some(Ok(frame)) = poll_fn(|cx| responses.poll_next(cx)).await {
@@ -64,6 +71,7 @@ impl Driver {
         };
         let sending = async {
             loop {
+                responses.until_room().await;
                 responses.send(self.next_frame(link, &is_asked).await).await;
             }
         };

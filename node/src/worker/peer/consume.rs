@@ -9,7 +9,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use broky_group::farewell;
@@ -24,7 +24,10 @@ use bytes::Bytes;
 use http_body::Body as _;
 use tokio::sync::mpsc;
 
-use crate::threads::spawn;
+use crate::facts::shortages;
+use crate::memory::account::{Account, Charge, Purpose};
+use crate::threads::{OwnedTask, Task, spawn};
+use crate::worker::groups::ResponseSender;
 use crate::worker::{Groups, MemberCall, ResponseReceiver, Worker};
 
 const RESPONSE: u8 = 0;
@@ -77,45 +80,86 @@ pub(crate) fn omits_cause(message: &[u8]) -> bool {
 
 /// The response body with which a group's coordinator sends messages to a member that is connected to another node.
 pub(crate) struct MemberBody {
-    responses: ResponseReceiver,
+    responses: Arc<Mutex<ResponseReceiver>>,
     worker: Arc<Worker>,
+    /// Passes the requests on.
+    passing: Task,
+    _review: Option<OwnedTask>,
+}
+
+/// Charges or refuses the first request of a relayed call, like that of a local client. All other nodes together could
+/// otherwise send more than the coordinator's node can hold.
+struct Admission {
+    responses: ResponseSender,
+    account: Arc<Account>,
 }
 
 impl MemberBody {
     /// Lets `serve` take the call that another node relays in `request`.
     pub(super) fn new(worker: &Arc<Worker>, request: Received, serve: impl FnOnce(MemberCall)) -> Self {
         let (call, requests, responses) = Groups::of(worker).new_call();
+        let admission = Admission { responses: call.responses.clone(), account: worker.clients.account.clone() };
         serve(call);
-        spawn(async move {
+        let passing = spawn(async move {
             tokio::select! {
-                () = pass_requests(request, &requests) => {}
+                () = pass_requests(request, &requests, admission) => {}
                 () = requests.closed() => {}
             }
         });
-        Self { responses, worker: Arc::clone(worker) }
+        Self { responses: Arc::new(Mutex::new(responses)), worker: Arc::clone(worker), passing, _review: None }
+    }
+
+    /// Ends the call when its unread jobs take memory that other clients need. The member's own node holds few of them, so it
+    /// has no reason to close the member's connection.
+    pub(super) fn with_review(self) -> Self {
+        let (responses, worker, passing) = (self.responses.clone(), self.worker.clone(), self.passing.clone());
+        let unsent = responses.lock().unwrap_or_else(PoisonError::into_inner).unsent();
+        let review = spawn(async move {
+            unsent.until_overdue().await;
+            let refusal = Refusal::new(ErrorCode::SlowSubscriber, "the member does not read its messages");
+            responses.lock().unwrap_or_else(PoisonError::into_inner).discard(refusal);
+            passing.abort();
+            worker.facts.shortages.note(shortages::Cause::UnreadAnswers);
+        });
+        Self { _review: Some(OwnedTask(review)), ..self }
     }
 
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame>> {
-        let response = ready!(self.responses.poll_next(cx));
+        let response = ready!(self.responses.lock().unwrap_or_else(PoisonError::into_inner).poll_next(cx));
         let level = || self.worker.peers.map().level();
-        Poll::Ready(response.map(|response| encode_response(response, level)))
+        let charged = |it: Bytes| self.worker.clients.account.force(Purpose::Answer, it.len()).attach(it);
+        Poll::Ready(response.map(|response| encode_response(response.map(charged), level)))
     }
 }
 
 /// Passes the requests of a relayed member to the coordinator, until the stream ends or is invalid.
-async fn pass_requests(mut stream: Received, requests: &mpsc::Sender<Bytes>) {
+async fn pass_requests(mut stream: Received, requests: &mpsc::Sender<Bytes>, admission: Admission) {
     let mut deframer = Deframer::new(SUBSCRIBE_REQUEST_BYTES_MAX);
+    let mut admission = Some(admission);
+    let mut charge = Charge::default();
     // A send fails only when the call has ended.
-    loop {
-        match deframer.next_message() {
-            Ok(Some(message)) => drop(requests.send(message).await),
-            Ok(None) => match poll_fn(|cx| Pin::new(&mut stream).poll_frame(cx)).await {
+    while let Ok(next) = deframer.next_message() {
+        if let Some(Admission { responses, account }) = &admission {
+            drop(charge);
+            charge = match account.take(Purpose::Request, next.as_ref().map_or(deframer.buffered(), Bytes::len)) {
+                Ok(charge) => charge,
+                Err(refusal) => return responses.end(refusal),
+            };
+        }
+        match next {
+            Some(message) => {
+                // A member outlives its first request by far.
+                if admission.take().is_none() {
+                    charge = Charge::default();
+                }
+                drop(requests.send(message).await);
+            }
+            None => match poll_fn(|cx| Pin::new(&mut stream).poll_frame(cx)).await {
                 Some(Ok(frame)) => frame.into_data().into_iter().for_each(|chunk| deframer.push(chunk)),
                 // A node ends the stream in order when its member dies. So the node or the link has failed, and not the member.
                 Some(Err(_)) => return drop(requests.send(farewell()).await),
                 None => return,
             },
-            Err(_) => return,
         }
     }
 }

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use atomic_refcell::AtomicRefCell;
 use broky_proto::forward::ForwardError;
 use broky_proto::id::Member;
-use broky_shard::PartId;
+use broky_shard::{Part, PartId};
 use bytes::Bytes;
 
+use super::forward_waits::Waits;
 use super::{FrameQueue, Method};
 use crate::threads::{Task, spawn};
 use crate::worker::Worker;
@@ -36,6 +37,7 @@ pub(crate) struct Forwards {
     /// For each process that forwards pushes to this worker: the highest `ForwardLink::serial` so far, which identifies
     /// its newest stream.
     newest: AtomicRefCell<BTreeMap<Member, u64>>,
+    waits: AtomicRefCell<Waits>,
 }
 
 impl Forwards {
@@ -50,15 +52,21 @@ impl Forwards {
 }
 
 impl Worker {
-    /// Forwards a framed part of a request to `member`, the process that leads its vbuckets.
-    pub(crate) fn forward(self: &Arc<Self>, member: Member, part: Bytes) {
+    /// Forwards a part of a request to `member`, the process that leads its vbuckets.
+    pub(crate) fn forward(self: &Arc<Self>, member: Member, part: Part) {
         let mut links = self.forwards.links.borrow_mut();
         let link = links.entry(member).or_insert_with(|| {
             let queue = FrameQueue::default();
             let task = spawn(self.clone().keep_forwarding(member, queue.clone()));
             Link { queue, task }
         });
-        link.queue.push(part.into());
+        link.queue.push_part(part);
+        self.forwards.waits.borrow_mut().note_part(self.peers.task_time(), member);
+    }
+
+    /// The living processes that leave forwarded pushes unanswered.
+    pub(crate) fn silent_leaders(&self) -> Vec<Member> {
+        self.forwards.waits.borrow().silent_leaders(self.peers.now())
     }
 
     /// Forwards pushes to one process until the link breaks.
@@ -68,10 +76,13 @@ impl Worker {
                 while let Some(Ok(message)) = stream.next().await {
                     let taken = self.pass_on(|core, node, out| core.handle_forward_outcome(node, message, out));
                     let Ok(id) = taken else { break };
+                    // A report of arriving bytes has no part.
+                    let is_outcome = id != PartId(0);
+                    self.forwards.waits.borrow_mut().note_progress(self.peers.task_time(), member, is_outcome);
                     let core = self.shard.core();
                     let router = core.router();
-                    // A report of arriving bytes has no part. Outcomes can come in a burst that ends the wait anyway.
-                    let is_stuck = id == PartId(0) && router.is_stuck_at(self.peers.now(), member);
+                    // Outcomes can come in a burst that ends the wait anyway.
+                    let is_stuck = !is_outcome && router.is_stuck_at(self.peers.now(), member);
                     if is_stuck || stream.is_needless_detour() && router.unanswered_at(member).is_empty() {
                         break;
                     }
@@ -82,6 +93,7 @@ impl Worker {
         }
         self.peers.report_forward_end();
         self.forwards.links.borrow_mut().remove(&member);
+        self.forwards.waits.borrow_mut().note_link_end(self.peers.now(), member);
         queue.abandon();
         self.pass_on(|core, node, out| core.handle_forward_end(node, member, queue.has_given(), out));
     }
@@ -98,6 +110,7 @@ impl Worker {
             link.queue.abandon();
             self.pass_on(|core, node, out| core.handle_forward_end(node, member, link.queue.has_given(), out));
         }
+        self.forwards.waits.borrow_mut().retain(|member| map.is_alive(member));
     }
 
     /// Stores the messages that another node has forwarded. The outcome goes to `answers`.

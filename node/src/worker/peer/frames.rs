@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use atomic_refcell::AtomicRefCell;
-use broky_shard::Frame;
+use broky_shard::{Frame, Part};
 use bytes::buf::Chain;
 use bytes::{Buf as _, Bytes};
 use http_body::Body;
@@ -18,9 +18,15 @@ use super::relay_bodies::{HistoryBody, RelayBody};
 /// The header and the block of one frame, chained so that the block is not copied.
 pub(super) type FrameBuf = Chain<Bytes, Bytes>;
 
+enum Queued {
+    Frame(Frame),
+    /// It shares the bytes of its request until the transport takes it. A failover forwards all waiting pushes in one step.
+    Part(Part),
+}
+
 #[derive(Default)]
 struct Queue {
-    frames: VecDeque<Frame>,
+    frames: VecDeque<Queued>,
     /// The transport's task, when it waits for the next frame.
     waker: Option<Waker>,
     /// The task that waits until the queue is shorter. It wakes when the transport takes a frame.
@@ -37,6 +43,14 @@ pub(crate) struct FrameQueue(Arc<AtomicRefCell<Queue>>);
 
 impl FrameQueue {
     pub(crate) fn push(&self, frame: Frame) {
+        self.push_queued(Queued::Frame(frame));
+    }
+
+    pub(crate) fn push_part(&self, part: Part) {
+        self.push_queued(Queued::Part(part));
+    }
+
+    fn push_queued(&self, frame: Queued) {
         let mut queue = self.0.borrow_mut();
         queue.frames.push_back(frame);
         if let Some(waker) = queue.waker.take() {
@@ -90,7 +104,10 @@ impl FrameQueue {
                 if let Some(waker) = queue.room_waker.take() {
                     waker.wake();
                 }
-                Poll::Ready(Some(frame))
+                Poll::Ready(Some(match frame {
+                    Queued::Frame(frame) => frame,
+                    Queued::Part(part) => part.encode().into(),
+                }))
             }
             None if queue.is_closed => Poll::Ready(None),
             None => {
@@ -132,7 +149,27 @@ impl Body for Frames {
 mod tests {
     use std::io::IoSlice;
 
+    use broky_proto::frame::PREFIX_LEN;
+    use broky_proto::{forward, v1, wire};
+    use broky_shard::{PartId, Target};
+    use prost::Message as _;
+
     use super::*;
+
+    #[test]
+    fn part_is_copied_only_when_the_transport_takes_it() {
+        let messages = vec![v1::Message { key: "a".into(), ..v1::Message::default() }];
+        let request = Bytes::from(v1::PushRequest { messages, ..v1::PushRequest::default() }.encode_to_vec());
+        let push = Arc::new(wire::scan_push(&request, 100).unwrap());
+        let queue = FrameQueue::default();
+        queue.push_part(Part { id: PartId(7), to: Target::Local, request: request.clone(), push });
+        assert!(!request.is_unique());
+        let Poll::Ready(Some(frame)) = queue.poll_next(&Context::from_waker(Waker::noop())) else { panic!("no frame") };
+        assert!(request.is_unique());
+        let framed = Bytes::from([frame.head, frame.body].concat());
+        let (id, _, push) = forward::decode(framed.slice(PREFIX_LEN..)).unwrap();
+        assert_eq!((id, push.entries.len()), (7, 1));
+    }
 
     #[test]
     fn frame_is_read_in_any_steps() {

@@ -26,18 +26,18 @@ use super::outbound::poll_message;
 use super::paths::{self, Receiver};
 use super::relay_bodies::{HistoryBody, RelayBody};
 use super::shared::ShareId;
-use super::{FORWARD_WINDOW_BYTES, FRAME_BYTES_MAX, FrameQueue, Frames, Method, SERIAL, SHARE, STREAM_WINDOW_BYTES};
+use super::{
+    FORWARD_WINDOW_BYTES, FRAME_BYTES_MAX, FrameQueue, Frames, Method, SERIAL, SHARE, STREAM_WINDOW_BYTES, STREAMS_MAX,
+};
+use crate::memory::account::PRESSED_BYTES_MAX;
 use crate::memory::process::{Pressure, pressure};
 use crate::threads::{Movable, spawn};
 use crate::worker::Worker;
-use crate::worker::request_bytes::PRESSED_BYTES_MAX;
 use crate::worker::{Groups, Mqtt};
 
-/// A node opens one stream on each connection.
-const STREAMS_MAX: u32 = 16;
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 
-/// Serves the stream of one connection.
+/// Serves the streams of one connection.
 struct DataService {
     worker: Arc<Worker>,
     /// The process that has opened the connection.
@@ -86,6 +86,8 @@ impl DataService {
             .max_frame_size(FRAME_BYTES_MAX)
             .max_concurrent_streams(STREAMS_MAX)
             .max_header_list_size(HEADER_BYTES_MAX);
+        // Late frames and resets of ended calls must not end the other calls.
+        builder.max_local_error_reset_streams(None).max_pending_accept_reset_streams(usize::MAX);
         // A window cannot shrink, so it starts with the size for forwarded pushes.
         let window = Window::growing(FORWARD_WINDOW_BYTES, self.worker.peers.windows.clone());
         let mut server = Server::begin(builder, Movable::new(stream), window, SERVED).await?;
@@ -147,8 +149,8 @@ impl DataService {
             Some(Method::Relay) => *response.body_mut() = Frames::Relay(Box::new(RelayBody::new(worker, body))),
             Some(Method::History) => *response.body_mut() = Frames::History(Box::new(HistoryBody::new(worker, body))),
             Some(Method::Consume) => {
-                *response.body_mut() =
-                    Frames::Consume(Box::new(MemberBody::new(&worker, body, |call| Groups::of(&worker).serve(call))))
+                let member = MemberBody::new(&worker, body, |call| Groups::of(&worker).serve(call));
+                *response.body_mut() = Frames::Consume(Box::new(member.with_review()));
             }
             Some(Method::Mqtt) => {
                 *response.body_mut() =

@@ -49,8 +49,11 @@ impl Peers {
         let mut backoff = BACKOFF_MIN;
         loop {
             let queue = FrameQueue::default();
-            let share = (method == Method::Replicate).then(|| self.next_share_id(member));
-            let Some(opened) = self.open_with(member, id, method, share, &queue).await else { return };
+            let opened = match method == Method::Replicate {
+                true => self.open_with(member, id, method, Some(self.next_share_id(member)), &queue).await,
+                false => self.open_pooled((member, id, method), || queue.clone()).await,
+            };
+            let Some(opened) = opened else { return };
             match opened {
                 Ok(stream) => {
                     backoff = BACKOFF_MIN;

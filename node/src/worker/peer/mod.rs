@@ -4,7 +4,7 @@
 //! A shard dials every process that holds replicas of the vbuckets it leads. It sends blocks on one stream of that
 //! connection, and the follower answers with acknowledgements. On a second connection a worker forwards pushes to the
 //! process that leads their vbuckets, and receives the outcomes. On further connections a node reads the deliveries
-//! that it relays to its own clients.
+//! that it relays to its own clients. The single calls that it relays to coordinators share their connections ([`pool`]).
 //!
 //! Under a light load, the replication frames of all shards take one further connection, in the plain framing ([`shared`]).
 //!
@@ -12,6 +12,7 @@
 
 mod consume;
 pub(crate) mod forward;
+mod forward_waits;
 mod frames;
 mod inbound;
 mod keep_alive;
@@ -20,6 +21,7 @@ mod notices;
 mod outbound;
 mod paths;
 pub(crate) mod peers;
+mod pool;
 pub(crate) mod relay_bodies;
 pub(crate) mod relays;
 pub(crate) mod replicate;
@@ -33,7 +35,7 @@ use frames::Frames;
 pub(crate) use outbound::Outbound;
 
 /// The purpose of a stream.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Method {
     /// Blocks, sent to a follower.
     Replicate,
@@ -80,6 +82,8 @@ const SERIAL: &str = "broky-serial";
 /// The header with the number of a replication stream on the shared connection. A follower that can share repeats it.
 const SHARE: &str = "broky-share";
 
+/// The most streams on one connection. Only the single calls of groups share one: see [`pool`].
+const STREAMS_MAX: u32 = 16;
 /// The largest HTTP/2 frame. When a gRPC message fits into one frame, the receiver need not reassemble the message.
 const FRAME_BYTES_MAX: u32 = 4 << 20;
 /// The flow-control window of the streams for replication and relayed deliveries. It has room for

@@ -1,11 +1,12 @@
 //! Dialling the shards of other processes.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use broky_control::{DialError, Dialler, Way};
-use broky_net::http2::{Received, Traffic, Window, connect, send_body};
+use broky_net::http2::{Caller, Received, Traffic, Window, connect, send_body};
 use broky_proto::frame::Deframer;
 use broky_proto::peer::Hello;
 use broky_proto::replicate::{FRAME_BYTES_MAX as MESSAGE_BYTES_MAX, PeerError};
@@ -14,28 +15,39 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, StatusCode};
 use http_body::Body as _;
 
+use super::frames::FrameBuf;
 use super::shared::ShareId;
-use super::{FRAME_BYTES_MAX, FrameQueue, Method, SERIAL, SHARE, STREAM_WINDOW_BYTES};
-use crate::threads::{Movable, OwnedTask, spawn};
+use super::{FRAME_BYTES_MAX, FrameQueue, Method, READER_WINDOW_BYTES, SERIAL, SHARE, STREAM_WINDOW_BYTES};
+use crate::threads::{Cell, Movable, OwnedTask, spawn};
 
 /// The pause between two attempts to reach a process directly, while a stream uses a detour.
 const DIRECT_PAUSE: Duration = Duration::from_secs(2);
 
 /// A stream that this worker opened to another process. This value reads the responses; a [`FrameQueue`] supplies the
-/// outgoing frames.
+/// outgoing frames. Dropping it ends the stream. To stop sending but still receive, close that queue.
 pub(crate) struct Outbound {
-    pub(super) traffic: Traffic,
     /// The stream's number on the shared connection, if the peer has accepted it.
     pub(super) share: Option<ShareId>,
     body: Received,
     deframer: Deframer,
-    /// For a stream through a third node: the task that ends when the process answers directly.
+    _sending: OwnedTask,
+    connection: Arc<Connection>,
+}
+
+/// A connection to a worker of another process. Dropping it closes the connection.
+pub(super) struct Connection {
+    route: Route,
+    method: Method,
+    caller: Caller<FrameBuf>,
+    /// For a connection through a third node: the task that ends when the process answers directly.
     direct: Option<OwnedTask>,
-    /// Dropping this field closes the connection. To stop sending but still receive, close the stream's [`FrameQueue`].
-    _tasks: [OwnedTask; 2],
+    dial_time: Duration,
+    latest_serial: Cell<u64>,
+    _running: OwnedTask,
 }
 
 /// How to reach a process.
+#[derive(Clone)]
 pub(super) struct Route {
     pub(super) dialler: Dialler,
     pub(super) address: String,
@@ -49,20 +61,14 @@ pub(super) struct Route {
 }
 
 impl Route {
-    /// Opens a stream, and begins to send the frames of `queue`. After an error, the process may still have received some
-    /// frames: see [`FrameQueue::has_given`].
-    ///
-    /// `serial` lets the receiver recognise the newest stream. It must grow with each stream that this worker opens.
-    pub(super) async fn open(
-        self,
-        method: Method,
-        serial: u64,
-        window: Window,
-        queue: &FrameQueue,
-    ) -> Result<Outbound, DialError> {
+    /// Opens a connection for streams of this method.
+    pub(super) async fn dial(self, method: Method, window: Window) -> Result<Arc<Connection>, DialError> {
+        let begun = Instant::now();
         let (stream, way) = self.dialler.greet_around(&self.address, &self.hello, &self.vias, self.timeout).await?;
         let mut builder = h2::client::Builder::new();
         builder.initial_connection_window_size(STREAM_WINDOW_BYTES).max_frame_size(FRAME_BYTES_MAX);
+        // A late frame of an ended call counts as an error, and must not end the other calls.
+        builder.max_local_error_reset_streams(None);
         let stream = if way == Way::Detour { Movable::staying(stream) } else { Movable::new(stream) };
         let (caller, running) = connect(builder, stream, window, method.dialled_keep_alive()).await.map_err(broken)?;
         let running = OwnedTask(spawn(async move {
@@ -70,30 +76,15 @@ impl Route {
                 tracing::debug!(%error, "a data link ended");
             }
         }));
-        let mut request = Request::post(format!("http://{}{}", self.address, method.path()))
-            .header(CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
-            .header(SERIAL, HeaderValue::from(serial))
-            .body(())
-            .map_err(broken)?;
-        if let Some(ShareId(number)) = self.share {
-            request.headers_mut().insert(SHARE, number.into());
-        }
-        let (response, requests) = caller.call(request).map_err(broken)?;
-        let sending = OwnedTask(spawn(send_body(queue.frames(), requests)));
-        let limit = self.dialler.limit(&self.address, self.timeout);
-        let response =
-            tokio::time::timeout(limit, response).await.map_err(|_| DialError::Silent(limit))?.map_err(broken)?;
-        if response.status() != StatusCode::OK {
-            return Err(broken(format!("a peer answered {}", response.status())));
-        }
-        Ok(Outbound {
-            traffic: caller.traffic().clone(),
-            share: self.share.filter(|_| response.headers().contains_key(SHARE)),
-            body: response.into_body(),
-            deframer: Deframer::new(MESSAGE_BYTES_MAX),
-            direct: (way == Way::Detour).then(|| OwnedTask(spawn(self.until_direct()))),
-            _tasks: [running, sending],
-        })
+        Ok(Arc::new(Connection {
+            direct: (way == Way::Detour).then(|| OwnedTask(spawn(self.clone().until_direct()))),
+            route: self,
+            method,
+            caller,
+            dial_time: begun.elapsed(),
+            latest_serial: Cell::default(),
+            _running: running,
+        }))
     }
 
     async fn until_direct(self) {
@@ -106,6 +97,69 @@ impl Route {
     }
 }
 
+impl Connection {
+    /// Opens a stream, and begins to send the frames of `queue`. After an error, the process may still have received some
+    /// frames: see [`FrameQueue::has_given`].
+    ///
+    /// `serial` lets the receiver recognise the newest stream. It must grow with each stream that this worker opens.
+    pub(super) async fn open(self: &Arc<Self>, serial: u64, queue: &FrameQueue) -> Result<Outbound, DialError> {
+        self.open_within(self.route.timeout, serial, queue).await
+    }
+
+    /// Like [`Connection::open`], but gives up as soon as a new connection may be faster.
+    pub(super) async fn reuse(self: &Arc<Self>, serial: u64, queue: &FrameQueue) -> Option<Outbound> {
+        self.open_within(self.route.timeout / 4 + 2 * self.dial_time, serial, queue).await.ok()
+    }
+
+    async fn open_within(
+        self: &Arc<Self>,
+        timeout: Duration,
+        serial: u64,
+        queue: &FrameQueue,
+    ) -> Result<Outbound, DialError> {
+        self.latest_serial.set(serial);
+        let Route { dialler, address, share, .. } = &self.route;
+        let mut request = Request::post(format!("http://{address}{}", self.method.path()))
+            .header(CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
+            .header(SERIAL, HeaderValue::from(serial))
+            .body(())
+            .map_err(broken)?;
+        if let Some(ShareId(number)) = *share {
+            request.headers_mut().insert(SHARE, number.into());
+        }
+        let (response, requests) = self.caller.call(request).map_err(broken)?;
+        let sending = OwnedTask(spawn(send_body(queue.frames(), requests)));
+        let limit = dialler.limit(address, timeout);
+        let response =
+            tokio::time::timeout(limit, response).await.map_err(|_| DialError::Silent(limit))?.map_err(broken)?;
+        if response.status() != StatusCode::OK {
+            return Err(broken(format!("a peer answered {}", response.status())));
+        }
+        Ok(Outbound {
+            share: share.filter(|_| response.headers().contains_key(SHARE)),
+            body: response.into_body(),
+            deframer: Deframer::new(MESSAGE_BYTES_MAX),
+            _sending: sending,
+            connection: self.clone(),
+        })
+    }
+
+    /// Whether this connection is as good for a further stream as a new one.
+    pub(super) fn takes_streams(&self) -> bool {
+        // Only the end of a connection returns a grown window to the budget.
+        let has_grown = self.method == Method::History && self.caller.traffic().window_bytes() > READER_WINDOW_BYTES;
+        !has_grown && !self.is_needless_detour() && !self.caller.is_closed()
+    }
+
+    pub(super) fn latest_serial(&self) -> u64 {
+        self.latest_serial.get()
+    }
+
+    fn is_needless_detour(&self) -> bool {
+        self.direct.as_ref().is_some_and(|task| task.0.is_finished())
+    }
+}
+
 fn broken(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> DialError {
     DialError::Io(std::io::Error::other(error))
 }
@@ -113,7 +167,15 @@ fn broken(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> DialErr
 impl Outbound {
     /// Whether this stream goes through a third node, although a new stream would not need to.
     pub(crate) fn is_needless_detour(&self) -> bool {
-        self.direct.as_ref().is_some_and(|task| task.0.is_finished())
+        self.connection.is_needless_detour()
+    }
+
+    pub(super) fn connection(&self) -> &Arc<Connection> {
+        &self.connection
+    }
+
+    pub(super) fn traffic(&self) -> &Traffic {
+        self.connection.caller.traffic()
     }
 
     /// Whether the peer has ended the stream itself. False after a reset or a broken connection.
@@ -126,7 +188,7 @@ impl Outbound {
         std::future::poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, PeerError>>> {
+    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, PeerError>>> {
         poll_message(&mut self.body, &mut self.deframer, cx)
     }
 }
@@ -165,7 +227,6 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::worker::peer::frames::FrameBuf;
     use crate::worker::peer::keep_alive::SERVED;
 
     async fn accept(listener: &TcpListener) -> Server<TcpStream, FrameBuf> {
@@ -186,7 +247,7 @@ mod tests {
             timeout: Duration::from_secs(60),
         };
         tokio::task::spawn_local(async move {
-            route.open(Method::Forward, 1, Window::fixed(1 << 16), &queue).await.unwrap()
+            route.dial(Method::Forward, Window::fixed(1 << 16)).await.unwrap().open(1, &queue).await.unwrap()
         })
     }
 

@@ -17,6 +17,7 @@ use tokio::sync::{Notify, mpsc};
 
 use super::notices::Notices;
 use super::outbound::Route;
+use super::pool::{Callee, Pool};
 use super::shared::{ShareId, SharedLinks};
 use super::{FrameQueue, Method, Outbound};
 use crate::threads::{Cell, Flag, task_time};
@@ -59,6 +60,7 @@ pub(crate) struct Peers {
     pub(crate) has_late_notices: Notify,
     pub(crate) dialler: Dialler,
     pub(super) shared: SharedLinks,
+    pool: Pool,
     pub(crate) windows: WindowBudget,
     pub(crate) notices: Notices,
 }
@@ -75,6 +77,7 @@ impl Peers {
             to_control: config.to_control.clone(),
             dialler: config.dialler.clone(),
             shared: config.shared_links.clone(),
+            pool: Pool::default(),
             windows: config.in_transit.windows.clone(),
             notices: Notices::default(),
             // Ids start at 1, because 0 is a placeholder. An outgoing stream sends its id in the `broky-serial` header,
@@ -127,6 +130,24 @@ impl Peers {
         self.open_with(member, shard, method, None, queue).await
     }
 
+    /// Like [`Peers::open_at`], but on a [lasting connection](super::pool).
+    ///
+    /// The first attempt may be abandoned. So `queue` must return a new queue each time, or one that stays empty until the stream is open.
+    pub(crate) async fn open_pooled(
+        &self,
+        callee @ (member, shard, method): Callee,
+        queue: impl Fn() -> FrameQueue,
+    ) -> Option<Result<Outbound, DialError>> {
+        if let Some(connection) = self.pool.find(callee) {
+            match connection.reuse(self.next_id(), &queue()).await {
+                Some(stream) => return Some(Ok(stream)),
+                None => self.pool.retire(callee),
+            }
+        }
+        let opened = self.open_at(member, shard, method, &queue()).await?;
+        Some(opened.inspect(|stream| self.pool.add(callee, stream.connection())))
+    }
+
     /// Like [`Peers::open_at`], and offers this number for the stream on the shared connection.
     pub(super) async fn open_with(
         &self,
@@ -137,19 +158,17 @@ impl Peers {
         queue: &FrameQueue,
     ) -> Option<Result<Outbound, DialError>> {
         let address = self.address_of(member)?;
-        let hello = Hello { to: Some(member), shard: shard.0, ..self.hello };
         let serial = self.next_id();
-        // Only a direct link may keep a follower in sync. Otherwise each commit would depend on a third node.
-        let vias = if method == Method::Replicate { Vec::new() } else { self.vias(member, serial) };
         let route = Route {
             dialler: self.dialler.clone(),
             address: address.clone(),
-            hello,
-            vias,
+            hello: Hello { to: Some(member), shard: shard.0, ..self.hello },
+            // Only a direct link may keep a follower in sync. Otherwise each commit would depend on a third node.
+            vias: if method == Method::Replicate { Vec::new() } else { self.vias(member, serial) },
             share,
             timeout: DIAL_TIMEOUT,
         };
-        let opened = route.open(method, serial, method.window(&self.windows), queue).await;
+        let opened = async { route.dial(method, method.window(&self.windows)).await?.open(serial, queue).await }.await;
         Some(opened.inspect_err(|error| tracing::debug!(%member, %address, %error, "a node cannot be reached")))
     }
 

@@ -12,6 +12,7 @@ use broky_shard::{Frame, ReaderId};
 use bytes::Bytes;
 
 use super::outbound::poll_message;
+use crate::memory::account::{Purpose, copied_bytes};
 use crate::threads::Bulk;
 use crate::worker::Worker;
 
@@ -110,7 +111,10 @@ impl HistoryBody {
                     }
                 }
                 State::Open(id) => match ready!(self.bulk.poll(cx, || self.worker.poll_subscription(id, cx))) {
-                    Some(Ok(frame)) => return Poll::Ready(Some(frame.into())),
+                    Some(Ok(frame)) => {
+                        let charge = self.worker.clients.account.force(Purpose::Answer, copied_bytes(&frame));
+                        return Poll::Ready(Some(charge.attach(frame).into()));
+                    }
                     None => {
                         self.close();
                         return Poll::Ready(Some(Bytes::from_static(&END).into()));

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::links::{BACKOFF_MIN, Links};
 use super::{FrameQueue, Method, Outbound};
+use crate::memory::account::Purpose;
 use crate::threads::{Cell, spawn};
 use crate::worker::slice::TimeSlice;
 use crate::worker::{OnDrop, Worker, take_each};
@@ -35,7 +36,7 @@ const HISTORIES_MAX: usize = 128;
 /// extra stream fetches only the first delivery, which the node needs before it can confirm the subscription. So a new
 /// subscriber gets its confirmation even while slow subscribers occupy all regular streams.
 const BEGINNINGS_MAX: usize = 32;
-/// A worker opens so many history streams to one node at a time. Each is a new connection, and a crowd of them would fill that
+/// A worker opens so many history streams to one node at a time. Each may need a new connection, and a crowd of them would fill that
 /// node's peer port and stall its control plane.
 const DIALS_MAX: usize = 8;
 /// When a subscriber reads nothing for this long, the worker closes the stream that fetches its older messages from
@@ -192,8 +193,15 @@ impl Worker {
             match message {
                 // An empty message is the end mark, which follows the last delivery.
                 Some(Ok(message)) if message.is_empty() => return true,
-                Some(Ok(message)) => self.act(|shard, out| shard.handle_history(name, message, out)),
-                Some(Err(_)) | None => return false,
+                Some(Ok(message)) => {
+                    let message = self.clients.account.force(Purpose::Answer, message.len()).attach(message);
+                    self.act(|shard, out| shard.handle_history(name, message, out));
+                }
+                Some(Err(_)) | None => {
+                    // The other node may lack the memory for an answer, and the shard repeats the request at once.
+                    tokio::time::sleep(BACKOFF_MIN).await;
+                    return false;
+                }
             }
             if is_beginning {
                 return false;
@@ -206,10 +214,14 @@ impl Worker {
         let dials = self.relays.dials_to(member);
         if let Ok(_permit) = dials.acquire().await {
             self.shard.read().history_backlog(name)?;
-            let queue = FrameQueue::default();
-            queue.push(request.into());
-            queue.close();
-            if let Some(Ok(stream)) = self.peers.open(member, Method::History, &queue).await {
+            let shard = self.shard.read().config().shard;
+            let with_request = || {
+                let queue = FrameQueue::default();
+                queue.push(request.clone().into());
+                queue.close();
+                queue
+            };
+            if let Some(Ok(stream)) = self.peers.open_pooled((member, shard, Method::History), with_request).await {
                 return Some(stream);
             }
             // The waiting requests fail too. Otherwise they would time out one after the other, and delay those for other nodes.

@@ -71,7 +71,7 @@ impl Worker {
     /// Replicates to a follower until its stream ends.
     async fn lead(self: &Arc<Self>, member: Member, mut stream: Outbound, queue: FrameQueue) {
         let id = SessionId(self.peers.next_id());
-        let _link = self.peers.dialler.data_links.add(member, stream.traffic.clone());
+        let _link = self.peers.dialler.data_links.add(member, stream.traffic().clone());
         let (sender, mut receiver) = paths::open(queue, stream.share.and_then(|id| self.peers.share(member, id)));
         let (ended, is_ended) = oneshot::channel();
         self.replication.sessions.borrow_mut().insert(id, Stream { sender, _ended: ended });

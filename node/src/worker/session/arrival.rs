@@ -11,8 +11,7 @@ use broky_proto::v1::ErrorCode;
 use tokio::time::Sleep;
 
 use super::Session;
-use crate::facts::shortages::Cause;
-use crate::memory::clients::SMALL_BYTES_MAX;
+use crate::memory::account::{Charge, Purpose};
 use crate::worker::Worker;
 
 /// Time that a client has to complete a message, or to send another [`PROGRESS_BYTES`] of it.
@@ -23,8 +22,8 @@ const PROGRESS_BYTES: usize = 64 << 10;
 /// The partly received request of one call. Its bytes count towards a limit that all calls of the node share.
 pub(crate) struct Arrival {
     worker: Arc<Worker>,
-    /// Number of buffered bytes. The node's total, `Clients::incomplete`, includes this number.
-    buffered: usize,
+    /// The buffered bytes.
+    charge: Charge,
     /// Expires when a message has been incomplete for too long. `None` while no message is incomplete.
     deadline: Option<Pin<Box<Sleep>>>,
 }
@@ -32,7 +31,7 @@ pub(crate) struct Arrival {
 impl Session {
     /// Starts to account for the bytes that a gateway buffers while it waits for the rest of a request.
     pub(crate) fn arrival(&self) -> Arrival {
-        Arrival { worker: self.worker.clone(), buffered: 0, deadline: None }
+        Arrival { worker: self.worker.clone(), charge: Charge::default(), deadline: None }
     }
 }
 
@@ -48,27 +47,26 @@ impl Arrival {
     /// `Overloaded` when all connections together buffer too much. The gateway must end the call.
     #[inline]
     pub(crate) fn note_buffered(&mut self, now: usize) -> Result<(), Refusal> {
-        if now == self.buffered { Ok(()) } else { self.resize(now) }
+        if now == self.charge.bytes() { Ok(()) } else { self.resize(now) }
     }
 
     fn resize(&mut self, now: usize) -> Result<(), Refusal> {
-        if now / PROGRESS_BYTES > self.buffered / PROGRESS_BYTES {
+        let account = &self.worker.clients.account;
+        let before = self.charge.bytes();
+        if now / PROGRESS_BYTES > before / PROGRESS_BYTES {
             self.deadline = None;
         }
-        let grows = now > self.buffered;
-        let fits = self.worker.clients.incomplete.resize(self.buffered, now);
-        self.buffered = now;
-        if grows && !fits && now > SMALL_BYTES_MAX {
-            self.worker.facts.shortages.note(Cause::Overload);
-            return Err(Refusal::new(ErrorCode::Overloaded, "too many messages are arriving at once"));
+        match before {
+            0 => self.charge = account.force(Purpose::Arriving, now),
+            _ => self.charge.resize(now),
         }
-        Ok(())
+        if now > before { account.check(Purpose::Arriving, now) } else { Ok(()) }
     }
 
     /// Ready when a message has been incomplete for too long. Poll this while the client sends nothing.
     #[inline]
     pub(crate) fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<Refusal> {
-        if self.buffered == 0 {
+        if self.charge.bytes() == 0 {
             self.deadline = None;
             return Poll::Pending;
         }
@@ -82,11 +80,5 @@ impl Arrival {
             MESSAGE_TIMEOUT.as_secs()
         );
         Poll::Ready(Refusal::new(ErrorCode::TimedOut, reason))
-    }
-}
-
-impl Drop for Arrival {
-    fn drop(&mut self) {
-        self.worker.clients.incomplete.resize(self.buffered, 0);
     }
 }

@@ -16,12 +16,15 @@ use prost::Message as _;
 
 use super::Session;
 use crate::audit::Audit;
+use crate::memory::account::Purpose;
 use crate::worker::Sought;
 use crate::worker::groups::Groups;
 use crate::worker::service::cut_off;
 
 /// A question about responders may have taken this much longer to the node than its request.
 const JITTER: Duration = Duration::from_millis(20);
+/// The memory of a decoded receipt, with its copies in the gateway and for a retry.
+const RECEIPT_BYTES: usize = 280;
 
 impl Session {
     /// Makes a call on the jobs of a group. Dropping the future ends a take.
@@ -31,7 +34,8 @@ impl Session {
 
     /// Like [`Session::jobs`], but returns the whole response, which can have the group's definition.
     pub(crate) async fn jobs_with_definition(&self, request: JobsRequest) -> Result<ConsumeResponse, Refusal> {
-        let _encoded = self.count(request.encoded_len());
+        let bytes = request.encoded_len() + request.receipts.len() * RECEIPT_BYTES;
+        let _copies = self.account().force(Purpose::Request, bytes);
         self.ask_group(First::Jobs(self.admit(request).await?)).await
     }
 

@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 use super::Session;
 use crate::access::{Access, User};
 use crate::helpers::words::shutting_down;
+use crate::memory::account::Purpose;
 use crate::threads::give_way;
 use crate::worker::{Inbox, ToWorker};
 
@@ -59,13 +60,14 @@ impl Session {
         let shards = self.worker.shard.read().config().shards;
         let inbox = self.worker.inboxes.get(request.shard as usize).filter(|_| request.shard < u32::from(shards));
         let inbox = inbox.ok_or_else(|| malformed(format!("`shard` is below {shards}, not {}", request.shard)))?;
+        // The shard copies a page before this call could refuse it, and the response copies it again.
+        let page_bytes = if matches!(part, Part::Summary) { 0 } else { 2 * RESPONSE_BYTES };
+        let _charge = self.account().take(Purpose::Answer, page_bytes)?;
         let part = Arc::new(part);
         let mut page = ask(inbox, CopiesAsked { part: part.clone(), from: request.from.unwrap_or_default() }).await?;
         let mut messages = page.messages.to_vec();
-        let mut arrival = self.arrival();
         for _ in 1..RESPONSE_PAGES_MAX {
             let Some(from) = page.next.filter(|_| messages.len() < RESPONSE_BYTES) else { break };
-            arrival.note_buffered(messages.len())?;
             give_way().await;
             page = ask(inbox, CopiesAsked { part: part.clone(), from }).await?;
             messages.extend_from_slice(&page.messages);

@@ -17,11 +17,12 @@ use prost::Message as _;
 use tokio::sync::mpsc;
 
 use super::ask::outcome_of;
-use super::{Held, Requests, Session};
+use super::{Requests, Session};
 use crate::audit::Audit;
-use crate::memory::clients::Purpose;
+use crate::memory::account::{Charge, Purpose};
 use crate::threads::spawn;
 use crate::worker::CallEnd;
+use crate::worker::groups::CallKind;
 use crate::worker::groups::{Groups, MemberCall, ResponseReceiver};
 
 /// A client must send its first request within this time.
@@ -42,9 +43,9 @@ pub(crate) struct Membership {
 
 /// The first request of a call, until its response.
 struct Unanswered {
-    _held: Held,
+    _held: Charge,
     audit: Option<Audit>,
-    /// Pays for the response, if the request only reads jobs.
+    /// Can refuse the response, if the request only reads jobs.
     reader: Option<Session>,
 }
 
@@ -85,7 +86,7 @@ impl Unanswered {
             audit.finish(outcome_of(decoded.as_ref()).as_deref());
         }
         match self.reader {
-            Some(session) => session.charged(response?),
+            Some(session) => response.and_then(|it| session.account().check(Purpose::Answer, it.len()).map(|()| it)),
             None => response,
         }
     }
@@ -102,7 +103,7 @@ async fn read(
 ) {
     let responses = call.responses.clone();
     let reading = async {
-        let _charge = session.worker.clients.memory.charge(Purpose::Reader, MEMBER_BYTES)?;
+        let _charge = session.account().take(Purpose::Reader, MEMBER_BYTES)?;
         let first = tokio::time::timeout(JOIN_TIMEOUT, next(&mut messages)).await;
         let first = first.map_err(|_| {
             Refusal::new(ErrorCode::TimedOut, format!("no group was joined within {} s", JOIN_TIMEOUT.as_secs()))
@@ -112,7 +113,7 @@ async fn read(
         };
         let first_bytes = first.len();
         let first = Weighed::new(first)?;
-        let held = session.hold(first.decoded_bytes())?;
+        let held = session.account().take(Purpose::Request, first.decoded_bytes())?;
         let first = First::decode(first)?;
         session.check_coordinator(&first)?;
         let reads = [JobsAction::List, JobsAction::Get, JobsAction::Trail];
@@ -123,7 +124,7 @@ async fn read(
         while let Some(request) = next(&mut messages).await? {
             session.check_token()?;
             // A rejected settlement would let finished jobs run again.
-            let request = session.counted(request);
+            let request = session.account().force(Purpose::Request, request.len()).attach(request);
             // Ignore a failed send: it means that the coordinator has already ended the call.
             let _ = requests.send(request).await;
         }
@@ -165,6 +166,7 @@ async fn join(
     requests: &mpsc::Sender<Bytes>,
 ) -> Result<(), Refusal> {
     let (access, rights) = (&worker.clients.access, Some(user.rights()));
+    let kind = if matches!(first, First::Join(_)) { CallKind::Lasting } else { CallKind::Single };
     let (group, request) = match first {
         First::Join(join) => {
             let group = group_name(&join.group)?;
@@ -184,7 +186,7 @@ async fn join(
     // Queue the join request for the coordinator. No task reads the channel yet, but the send cannot block, because the
     // channel is still empty.
     let _ = requests.send(first.into()).await;
-    Groups::of(worker).pass_call(&group, call)
+    Groups::of(worker).pass_call(&group, kind, call)
 }
 
 async fn next(requests: &mut impl Requests) -> Result<Option<Bytes>, Refusal> {

@@ -12,7 +12,7 @@
 //! | [`Session::copies`] | subscribe permissions, the permissions for the group, the size of a page |
 //! | [`Session::mqtt`] | permissions for each packet, the user's rate limit, the bounds of the crate `mqtt` |
 //! | [`Session::arrival`] | the bounds of partly received requests; a gateway must report what it buffers |
-//! | [`Session::hold`] | the same bounds, for large requests that have arrived |
+//! | [`Session::account`] | the limits of all other memory; a gateway must charge what it keeps |
 //!
 //! Each call ends when its signed token expires ([`CallEnd`]), or when the node [cannot serve](super::service) it.
 //!
@@ -25,7 +25,6 @@ mod arrival;
 mod ask;
 mod copies;
 mod end;
-mod held;
 mod join;
 mod leave;
 mod mqtt;
@@ -51,7 +50,6 @@ use tokio::sync::watch;
 pub(crate) use self::arrival::Arrival;
 pub(crate) use self::copies::CopiesAsked;
 pub(crate) use self::end::CallEnd;
-pub(crate) use self::held::Held;
 pub(crate) use self::join::Membership;
 pub(crate) use self::leave::Leave;
 pub(crate) use self::mqtt::MqttCall;
@@ -59,9 +57,9 @@ pub(crate) use self::push::PushCall;
 pub(crate) use self::single::PushTurn;
 pub(crate) use self::subscribe::SubscribeCall;
 use super::connection::ConnectionId;
-use super::{Gauge, Worker};
+use super::{Gauge, Turn, Worker};
 use crate::access::{CountedConnection, User};
-use crate::memory::clients::{Charge, Purpose};
+use crate::memory::account::{Account, Charge};
 
 /// The encoded requests of one call, as a gateway receives them. An error ends the call.
 pub(crate) trait Requests: Stream<Item = Result<Bytes, Refusal>> + Unpin + Send + 'static {}
@@ -120,9 +118,13 @@ impl Session {
         self.worker.shard.read().config().vbuckets
     }
 
-    /// Counts memory that a gateway holds for a subscription.
-    pub(crate) fn charge_reader(&self, bytes: usize) -> Result<Charge, Refusal> {
-        self.worker.clients.memory.charge(Purpose::Reader, bytes)
+    pub(crate) fn account(&self) -> &Arc<Account> {
+        &self.worker.clients.account
+    }
+
+    /// See [`Decoding::turn_for`](super::decoding::Decoding::turn_for).
+    pub(crate) fn turn_for(&self, bytes: Bytes) -> Turn {
+        self.worker.clients.decoding.turn_for(bytes)
     }
 
     /// A number that grows while the pushes advance that wait for the links to followers.

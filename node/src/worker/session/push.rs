@@ -6,14 +6,17 @@ use std::task::{Context, Poll, ready};
 use broky_proto::error::Refusal;
 use broky_proto::id::ProducerId;
 use broky_proto::v1::PushResponse;
+use bytes::Bytes;
+use futures_util::FutureExt as _;
 
 use super::pace::Paced;
 use super::silent::Kept;
 use super::{Requests, Session};
-use crate::worker::CallEnd;
+use crate::memory::account::{Charge, Purpose};
 use crate::worker::bulk::Intake;
 use crate::worker::requests::PushTicket;
 use crate::worker::service::cut_off;
+use crate::worker::{CallEnd, Turn, is_costly};
 
 /// When this many requests of a stream wait for their outcome, the node stops reading the stream.
 pub(super) const IN_FLIGHT_MAX: usize = 1024;
@@ -31,6 +34,8 @@ pub(crate) struct PushCall<R> {
     in_flight: VecDeque<(PushTicket, usize)>,
     in_flight_bytes: usize,
     intake: Intake,
+    /// The next request, while it waits for its turn.
+    waiting: Option<Box<(Turn, Charge)>>,
     kept: Kept,
     flushes: bool,
     /// Whether the present poll has stopped reading, although requests may wait.
@@ -50,6 +55,7 @@ impl Session {
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             intake: Intake::default(),
+            waiting: None,
             kept: Kept::default(),
             flushes: false,
             lacks_room: false,
@@ -114,10 +120,6 @@ impl<R: Requests> PushCall<R> {
         }
     }
 
-    pub(crate) fn session(&self) -> &Session {
-        &self.session
-    }
-
     /// Whether a request waits for its outcome.
     pub(crate) fn has_unanswered(&self) -> bool {
         !self.in_flight.is_empty()
@@ -138,7 +140,7 @@ impl<R: Requests> PushCall<R> {
                 return Poll::Pending;
             }
             self.stop.check(cx)?;
-            let Some(request) = ready!(self.requests.poll_request(cx)?) else { return Poll::Ready(Ok(())) };
+            let Some(request) = ready!(self.poll_request(cx)?) else { return Poll::Ready(Ok(())) };
             let bytes = request.len();
             let Session { worker, user, gauge, .. } = &self.session;
             let ticket = worker.push_as(user, gauge, (request, None), Some(&mut self.intake))?;
@@ -150,6 +152,24 @@ impl<R: Requests> PushCall<R> {
         Poll::Pending
     }
 
+    #[inline]
+    fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Refusal>> {
+        loop {
+            if let Some(waiting) = &mut self.waiting {
+                let request = ready!(waiting.0.poll_unpin(cx));
+                self.waiting = None;
+                return Poll::Ready(Ok(Some(request)));
+            }
+            match ready!(self.requests.poll_request(cx)?) {
+                Some(request) if is_costly(&request, 0) => {
+                    let charge = self.session.account().force(Purpose::Request, request.len());
+                    self.waiting = Some(Box::new((self.session.turn_for(request), charge)));
+                }
+                request => return Poll::Ready(Ok(request)),
+            }
+        }
+    }
+
     /// Whether the stream may read its next request. The requests in flight must be below this stream's limits, and
     /// below the byte limit of the whole node.
     ///
@@ -157,6 +177,6 @@ impl<R: Requests> PushCall<R> {
     /// requests completes. If it paused without any request, it would never resume.
     fn has_room(&self) -> bool {
         let is_short = self.in_flight.len() < IN_FLIGHT_MAX && self.in_flight_bytes < IN_FLIGHT_BYTES_MAX;
-        is_short && (self.in_flight.is_empty() || self.session.worker.pushes.bytes.may_read())
+        is_short && (self.in_flight.is_empty() || self.session.account().may_read_ahead())
     }
 }

@@ -6,7 +6,6 @@ use broky_proto::{exact_pattern, read};
 use bytes::Bytes;
 
 use super::Session;
-use crate::memory::clients::Purpose;
 
 impl Session {
     /// Reads the retained value of one key. Returns an encoded `ValueResponse`.
@@ -22,15 +21,5 @@ impl Session {
     pub(super) fn refuse_read(&self) -> Refusal {
         let reason = "no leader answers the read, because this node is cut off; `stale` allows an old answer";
         self.dismiss(Refusal::new(ErrorCode::NotReady, reason))
-    }
-
-    /// Counts a large response towards the memory of clients, because a slow client can keep it for long.
-    pub(crate) fn charged(&self, bytes: Bytes) -> Result<Bytes, Refusal> {
-        self.worker.clients.memory.charge_answer(Purpose::Reader, bytes)
-    }
-
-    /// Like [`Self::charged`], for a response that the client can ask for again. A node that is short of memory refuses it.
-    pub(crate) fn charged_read(&self, bytes: Bytes) -> Result<Bytes, Refusal> {
-        self.worker.clients.memory.charge_answer(Purpose::Repeatable, bytes)
     }
 }

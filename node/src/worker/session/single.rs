@@ -15,7 +15,9 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 
 use super::{Requests, Session};
+use crate::memory::account::Purpose;
 use crate::threads::spawn;
+use crate::worker::is_costly;
 use crate::worker::requests::{Proof, PushTicket};
 
 const UNPROVEN: &str = "later messages of this producer are stored, and the node no longer knows whether this one is; \
@@ -32,7 +34,11 @@ impl Session {
     /// Returns `None` when there is no request.
     pub(crate) async fn push_one(&self, mut requests: impl Requests) -> Result<Option<PushResponse>, Refusal> {
         let turn = self.push_turn().await;
-        let Some(request) = requests.next().await.transpose()? else { return Ok(None) };
+        let Some(mut request) = requests.next().await.transpose()? else { return Ok(None) };
+        if is_costly(&request, 0) {
+            let _charge = self.account().take(Purpose::Request, request.len())?;
+            request = self.turn_for(request).await;
+        }
         turn.push(request, None).await.map(Some)
     }
 

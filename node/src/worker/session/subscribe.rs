@@ -1,5 +1,6 @@
 //! The subscription of one call.
 
+use std::future::{pending, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -17,15 +18,16 @@ use broky_shard::ReaderId;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
+use tokio::sync::oneshot;
 use tokio::time::Sleep;
 
 use super::end::Expiry;
 use super::{Leave, Requests, Session};
-use crate::memory::clients::Charge;
-use crate::memory::process::Reservation;
-use crate::threads::{Bulk, SameRun};
+use crate::memory::account::{Charge, Purpose};
+use crate::threads::{Bulk, SameRun, give_way, spawn};
 use crate::worker::responders::common_prefix;
-use crate::worker::{StreamProgress, StreamTicket, Worker};
+use crate::worker::resumes::ABSENCE_MAX;
+use crate::worker::{StreamProgress, StreamTicket, Subscriber, Worker};
 
 /// The memory of a subscription at each shard, and of each pattern or key_partition there, as measured.
 const PART_BYTES: usize = 1 << 10;
@@ -69,6 +71,8 @@ pub(crate) struct SubscribeCall<R> {
     was_aside: Option<bool>,
     leave: Leave,
     run: SameRun,
+    /// Takes the subscription when the call ends. See [`SubscribeCall::await_resume`].
+    keeper: Option<oneshot::Sender<Subscription>>,
     state: State,
 }
 
@@ -96,6 +100,7 @@ impl Session {
             was_aside: None,
             leave: self.leave(CUT_OFF_QUIET),
             run: SameRun::default(),
+            keeper: None,
             state,
         }
     }
@@ -117,11 +122,15 @@ impl Session {
             None | Some(Start::Live(_) | Start::Earliest(_) | Start::Latest(_)) => 0,
         };
         let bytes = shards * (PART_BYTES + filters.sum::<usize>()) + repeats * REPEAT_BYTES;
-        let charge = self.charge_reader(bytes)?;
+        let account = self.account();
+        let charge = account.take(Purpose::Reader, bytes)?;
         let is_packed = matches!(start, Some(Start::Resume(resume)) if resume.packed.is_some());
         let request_bytes = request_bytes + if is_packed { self.vbuckets().len() * size_of::<Cursor>() } else { 0 };
         // The other shards compile the patterns only after the reservation has ended, so it is twice as large.
-        let request_charge = (self.charge_reader(request_bytes)?, Reservation::new(2 * (bytes + request_bytes))?);
+        let request_charge = (
+            account.take(Purpose::Reader, request_bytes)?,
+            account.take(Purpose::Decoding, 2 * (bytes + request_bytes))?,
+        );
         let current = open.current_vbuckets(self.worker.shard.read().config().vbuckets);
         let session = self.clone();
         let agent = agent.to_owned();
@@ -157,6 +166,10 @@ impl Session {
 }
 
 impl<R: Requests> SubscribeCall<R> {
+    pub(crate) fn session(&self) -> &Session {
+        &self.session
+    }
+
     /// Call this before the first poll, when the connection has heartbeats of its own.
     pub(crate) fn omit_idle_heartbeats(&mut self) {
         self.omits_idle_heartbeats = true;
@@ -172,6 +185,25 @@ impl<R: Requests> SubscribeCall<R> {
         let State::Open(subscription) = &self.state else { return None };
         let worker = &subscription.worker;
         StreamTicket::issue(subscription.id, worker.shard.read().config(), &worker.readers)
+    }
+
+    /// Keeps the open subscription, and its lag, until the subscriber's [next call](crate::worker::resumes).
+    pub(crate) fn await_resume(&mut self, subscriber: Subscriber) {
+        let State::Open(Subscription { worker, id, .. }) = &self.state else { unreachable!("the call is not open") };
+        let begun_ns = worker.cluster_time.now_ns();
+        worker.readers.await_resume(*id);
+        worker.errands.announce_call(subscriber, begun_ns);
+        let (awaited, replaced) = worker.resumes.insert(subscriber, begun_ns, *id);
+        let (keeper, ended) = oneshot::channel::<Subscription>();
+        self.keeper = Some(keeper);
+        spawn(async move {
+            tokio::select! {
+                biased;
+                _ = replaced => {}
+                _ = async { ended.await.ok()?.count_while_absent(subscriber).await } => {}
+            }
+            drop(awaited);
+        });
     }
 
     fn check_aside(&mut self) -> Result<(), Refusal> {
@@ -291,11 +323,35 @@ impl<R: Requests> SubscribeCall<R> {
     }
 }
 
+impl<R> Drop for SubscribeCall<R> {
+    fn drop(&mut self) {
+        if let Some(keeper) = self.keeper.take()
+            && let State::Open(subscription) = std::mem::replace(&mut self.state, State::Asking(Box::pin(pending())))
+        {
+            // The send fails when the subscriber has resumed. That closes the subscription.
+            drop(keeper.send(subscription));
+        }
+    }
+}
+
 fn violation(reason: &'static str) -> Refusal {
     Refusal::new(ErrorCode::ProtocolViolation, reason)
 }
 
 impl Subscription {
+    /// Discards the frames of an absent subscriber for a while. Unread frames would pin memory, and evicted ones would leave the lag.
+    async fn count_while_absent(mut self, subscriber: Subscriber) -> Option<()> {
+        let worker = self.worker.clone();
+        let _permit = worker.resumes.admit_absent(subscriber)?;
+        worker.readers.note_absent(&worker.shard.read(), self.id);
+        let discard = async {
+            while poll_fn(|cx| self.poll_next(cx)).await.is_some_and(|frame| frame.is_ok()) {
+                give_way().await;
+            }
+        };
+        tokio::time::timeout(ABSENCE_MAX, discard).await.ok()
+    }
+
     /// Whether the node is cut off, and the pending subscription waits only for its turn or for its client.
     fn has_more_here(&self) -> bool {
         let worker = &self.worker;

@@ -135,8 +135,8 @@ async fn bulk_of_a_dropped_call_frees_its_room() {
         let mut bulk = connect(&worker, "shop").unwrap().push(stream::iter(values(&[200])));
         assert!(bulk.poll(&mut Context::from_waker(Waker::noop()), drop).is_pending());
         drop(bulk);
-        assert!(worker.pushes.bytes.total() > 0);
-        while worker.shard.core().requests.count() + worker.pushes.bytes.total() > 0 {
+        assert!(worker.clients.account.waiting_bytes() > 0);
+        while worker.shard.core().requests.count() + worker.clients.account.waiting_bytes() > 0 {
             tokio::task::yield_now().await;
         }
     };
@@ -256,21 +256,9 @@ async fn partly_received_requests_share_one_bound() {
 }
 
 #[tokio::test(flavor = "local")]
-async fn unread_responses_keep_no_request_out() {
-    let session = connect(&worker(), "shop").unwrap();
-    let before = session.worker.clients.memory.used_bytes();
-    let unread = session.count(1 << 30);
-    assert_eq!(session.worker.clients.memory.used_bytes(), before + (1 << 30));
-    assert_eq!(session.arrival().note_buffered(1 << 20), Ok(()));
-    assert!(session.hold(1 << 20).is_ok());
-    drop(unread);
-    assert_eq!(session.worker.clients.memory.used_bytes(), before);
-}
-
-#[tokio::test(flavor = "local")]
 async fn held_requests_keep_only_large_ones_out() {
     let session = connect(&worker(), "shop").unwrap();
-    let held = session.hold(1 << 30).unwrap();
+    let held = session.account().take(crate::memory::account::Purpose::Request, 1 << 30).unwrap();
     assert_eq!(session.arrival().note_buffered(100), Ok(()));
     let join = |name_bytes: usize| {
         let join = Join { group: "other".into(), name: "n".repeat(name_bytes), ..Join::default() };
@@ -285,7 +273,7 @@ async fn held_requests_keep_only_large_ones_out() {
     assert_eq!(pushed.map_err(|refusal| refusal.code), Err(ErrorCode::Overloaded));
     drop(held);
     assert_eq!(join(1 << 20).await, ErrorCode::Denied);
-    assert_eq!(session.worker.clients.incomplete.total(), 0);
+    assert_eq!(session.account().request_bytes(), 0);
 }
 
 #[tokio::test(flavor = "local")]

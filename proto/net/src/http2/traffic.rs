@@ -81,7 +81,9 @@ impl Traffic {
         Metered { stream, traffic: self.clone(), ahead: Vec::new(), turn_bytes: 0 }
     }
 
-    pub(crate) fn window_bytes(&self) -> u32 {
+    /// The present window of each stream.
+    #[must_use]
+    pub fn window_bytes(&self) -> u32 {
         self.0.window_bytes.load(Relaxed)
     }
 

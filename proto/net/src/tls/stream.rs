@@ -61,6 +61,15 @@ impl Stream {
         self.socket().map_or(Ok(()), |socket| crate::platform::limit_stall(socket, limit))
     }
 
+    /// Makes the close of the connection drop the bytes that the kernel has not sent.
+    ///
+    /// # Errors
+    /// When the connection is broken.
+    #[cfg(feature = "node")]
+    pub fn reset_on_close(&self) -> io::Result<()> {
+        self.socket().map_or(Ok(()), TcpStream::set_zero_linger)
+    }
+
     #[cfg(feature = "node")]
     fn socket(&self) -> Option<&TcpStream> {
         match self {

@@ -58,7 +58,7 @@ fn drain_that_began_before_the_loss_gives_up_no_copy() {
     world.until(PATIENCE, |world| world.vbucket().isr.len() == 2);
     world.metadata.apply(Command::Drain { node: world.member(draining).node, force: true });
     // The steward's first step is the new target. Its second one would drop the copy, which is not the last one yet.
-    world.metadata.watch(world.now());
+    world.metadata.watch(world.now(), false);
     for at in [leader, other] {
         world.kill_node(at);
         world.metadata.fence(world.vbucket().isr[0]);

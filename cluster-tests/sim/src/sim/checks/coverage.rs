@@ -47,6 +47,12 @@ pub struct Coverage {
     pub continued: u64,
     /// Number of faults of any kind.
     pub faults: u64,
+    /// Number of firewall rules and wrong MTUs.
+    pub blocks: u64,
+    /// Number of vbuckets that had to take pushes throughout lasting blocks.
+    pub served_under_blocks: u64,
+    /// Number of times that a leader named a vbucket as stuck under lasting blocks.
+    pub stuck_reports: u64,
     /// Number of times that a single worker stalled.
     pub stalls: u64,
     /// Number of times that a process was set aside.
@@ -153,6 +159,9 @@ impl Coverage {
             (&mut self.continued, other.continued),
             (&mut self.new_clusters, other.new_clusters),
             (&mut self.faults, other.faults),
+            (&mut self.blocks, other.blocks),
+            (&mut self.served_under_blocks, other.served_under_blocks),
+            (&mut self.stuck_reports, other.stuck_reports),
             (&mut self.stalls, other.stalls),
             (&mut self.set_aside, other.set_aside),
             (&mut self.posts, other.posts),
@@ -238,6 +247,9 @@ impl fmt::Display for Coverage {
         let Self { power_losses, refoundings, rollbacks, new_clusters, continued, .. } = self;
         write!(f, "{power_losses} losses of power, {refoundings} re-foundings (")?;
         write!(f, "{rollbacks} with lost decisions), {new_clusters} new clusters, {continued} continued copies; ")?;
+        let Self { blocks, served_under_blocks, stuck_reports, .. } = self;
+        write!(f, "{blocks} blocks, {served_under_blocks} vbuckets served under lasting ones, ")?;
+        write!(f, "{stuck_reports} reports of stuck commits; ")?;
         write!(f, "{} nodes set aside; ", self.set_aside)?;
         write!(f, "{faults} faults, {stalls} stalls, {deaths} deaths, {elections} elections, {lineages} lineages lost")
     }

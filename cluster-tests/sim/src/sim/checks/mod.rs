@@ -10,6 +10,7 @@
 mod acked_kept;
 mod answers;
 mod best_kept;
+mod commits_again;
 mod committed_only;
 mod coverage;
 mod groups;

@@ -52,6 +52,11 @@ impl World {
             if self.desk.rng.chance(100) && self.desk.queues[queue].unrest(self.metadata.map(), self.now()).is_some() {
                 self.change_queue(queue, GroupAction::Create);
             }
+            // A replay that exceeds the backlog of a group without members holds the log until an operator acts.
+            let this = &mut self.desk.queues[queue];
+            if std::mem::take(&mut this.is_blamed) && this.may_replay && this.workers == 0 {
+                self.change_queue(queue, GroupAction::SeekLive);
+            }
             return;
         }
         self.push_jobs();
@@ -64,6 +69,13 @@ impl World {
             50..200 => self.delete_job(queue),
             200..215 => self.ask_for_jobs(queue, JobsAction::Retry, JobState::Dead, None),
             _ => {}
+        }
+    }
+
+    /// Lets the operator read the reason of a rejected push.
+    pub(in crate::sim) fn show_rejection(&mut self, reason: &str) {
+        for queue in &mut self.desk.queues {
+            queue.is_blamed |= reason.contains(&format!("until group {} has read", queue.definition.group));
         }
     }
 
@@ -102,6 +114,7 @@ impl World {
 
     fn change_queue(&mut self, queue: usize, action: GroupAction) {
         let Join { group, patterns, options, rights, .. } = self.desk.queues[queue].definition.clone();
+        self.desk.queues[queue].may_replay |= matches!(action, GroupAction::SeekEarliest | GroupAction::SeekTime);
         let change = GroupChange { group, rights, action: action.into(), ..GroupChange::default() };
         let ago_ns = self.desk.rng.below(SEEK_AGO_NS_MAX).cast_signed();
         self.call_queue(queue, Purpose::Operator, |wall_ns| {

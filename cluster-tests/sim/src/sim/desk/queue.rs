@@ -56,6 +56,10 @@ pub(super) struct Queue {
     pub(super) views: BTreeMap<usize, View>,
     /// The highest epoch in which a coordinator has started.
     pub(super) epoch: Epoch,
+    /// Whether the operator has asked for a seek into the past.
+    pub(super) may_replay: bool,
+    /// Whether a node has just rejected a producer's message, because it keeps unread ones for this group.
+    pub(super) is_blamed: bool,
     /// The latest delivery of a group with a rate.
     sent: Option<(Timestamp, Epoch)>,
 }
@@ -104,6 +108,8 @@ impl Queue {
             ledger: Ledger::default(),
             views: BTreeMap::new(),
             epoch: Epoch::default(),
+            may_replay: false,
+            is_blamed: false,
             sent: None,
         }
     }

@@ -51,7 +51,7 @@ pub(in crate::sim) struct Driver {
     /// The answers to questions for ends, for the next turn.
     pub(super) ends: Vec<(CallId, Result<Ends, Refusal>)>,
     /// The model of each group that runs here, or has run here.
-    views: BTreeMap<usize, View>,
+    pub(super) views: BTreeMap<usize, View>,
     /// When the driver runs next.
     turn_at: Option<Timestamp>,
     /// Until this time, the input of the latest pause counts as unread.
@@ -247,6 +247,10 @@ impl World {
             }
             Action::AskEnds(call, vbuckets) => self.ask_ends_for_group(at, call, &vbuckets),
             Action::Claim(group, bytes) => self.worker_mut(at).core.shard.claim(group.as_str(), bytes),
+            Action::CountSaving(bytes) => {
+                let config = self.worker_mut(at).core.shard.config();
+                config.memory.set_saving_bytes(config.shard, bytes);
+            }
             Action::RequestRound => self.request_round(at.node),
             Action::Note(name, note) => self.say(|| format!("group {name} at {at}: {note:?}")),
             // A simulated member sends nothing until it has joined, and a simulated node has no data directory.

@@ -220,6 +220,7 @@ impl Observer<'_> {
             let Assignment { member, vbucket, offset, .. } = assigned;
             self.trace.say(self.time, || format!("group {number} assigns {vbucket:?}, {offset:?} to {member:?}"));
             view.assign(self.now, assigned)?;
+            facts.note_assigned(number, *vbucket, *offset);
             coverage.redelivered += u64::from(assigned.attempt > 1);
         }
         coverage.dropped += facts.check_backlog(number, view, group)?;

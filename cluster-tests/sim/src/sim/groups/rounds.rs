@@ -153,10 +153,23 @@ impl World {
 
     fn answer_floors(&mut self, node: usize, ends: &GroupOffsets, urgency: Urgency) -> GroupOffsets {
         let is_urgent = urgency == Urgency::Highest;
-        let shards = self.running_shards(node).into_iter();
-        shards
-            .flat_map(|at| self.tell(at, |coordinator, host, out| coordinator.floors(host, ends, is_urgent, out)))
-            .collect()
+        let mut floors = GroupOffsets::new();
+        for at in self.running_shards(node) {
+            if is_urgent {
+                self.excuse_batches(at, ends);
+            }
+            floors.extend(self.tell(at, |coordinator, host, out| coordinator.floors(host, ends, is_urgent, out)));
+        }
+        floors
+    }
+
+    fn excuse_batches(&mut self, at: WorkerId, asked: &GroupOffsets) {
+        let worker = &mut self.nodes[at.node].process.as_mut().unwrap().workers[usize::from(at.shard)];
+        for (number, view) in &mut worker.groups.views {
+            if asked.contains_key(self.groups.all[*number].name.as_str()) {
+                view.excuse_batch();
+            }
+        }
     }
 
     fn running_shards(&self, node: usize) -> Vec<WorkerId> {

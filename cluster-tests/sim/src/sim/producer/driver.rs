@@ -18,7 +18,9 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::{Producer, Reach, SILENCE_TIMEOUT};
+use crate::sim::blocks::{Passage, Scope};
 use crate::sim::frames::deframed;
+use crate::sim::network::Place;
 use crate::sim::streams::{Item, Kind, Party, Side, StreamId};
 use crate::sim::world::{Event, World};
 
@@ -164,6 +166,7 @@ impl World {
         let way_out = lane.avoid.as_ref().and_then(|avoid| this.router.way_out(slot, avoid, lane.retries.turn()));
         let wanted = way_out.or_else(|| this.router.target(slot)).filter(|it| Some(it) != lane.avoid.as_ref());
         let any = usize::try_from(this.rng.below(self.nodes.len() as u64)).unwrap();
+        let any = any.checked_rem(this.entrances.len()).map_or(any, |index| this.entrances[index]);
         let is_balanced = this.reach == Reach::Balancer;
         let node = wanted.filter(|_| !is_balanced).map_or(any, |address| self.node_at(&address));
         let address: Arc<str> = if is_balanced { BALANCER.into() } else { self.nodes[node].name.as_str().into() };
@@ -195,10 +198,11 @@ impl World {
 
     pub(in crate::sim) fn take_response(&mut self, at: usize, id: StreamId, bytes: Bytes) {
         let now = self.now();
-        let this = &mut self.producers[at];
-        let Some(slot) = this.slot_of(id) else { return };
+        let Some(slot) = self.producers[at].slot_of(id) else { return };
         let response = PushResponse::decode(deframed(bytes)).unwrap();
         let full = response.outcomes.iter().filter(|outcome| outcome.code() == ErrorCode::BacklogFull);
+        full.clone().for_each(|outcome| self.show_rejection(&outcome.reason));
+        let this = &mut self.producers[at];
         self.checks.coverage.groups.rejected += full.map(|outcome| u64::from(outcome.count)).sum::<u64>();
         self.output.trace.say(now, || format!("producer {at}: {slot:?} gets {:?}", response.outcomes));
         this.note_response(now, slot, &response);
@@ -277,8 +281,15 @@ impl World {
             return;
         }
         let Some(target) = this.router.target(slot).filter(|target| *target != stream.address) else { return };
-        let node = &self.nodes[self.node_at(&target)];
-        if node.is_at_work() && node.process.is_some() && self.producers[at].router.act(slot, Window::handle_drain) {
+        let there = self.node_at(&target);
+        let is_open =
+            self.network.passage((Place::Client(at), Place::Node(there)), Scope::ClientPort) > Passage::Nothing;
+        let node = &self.nodes[there];
+        if is_open
+            && node.is_at_work()
+            && node.process.is_some()
+            && self.producers[at].router.act(slot, Window::handle_drain)
+        {
             self.stop_stream(at, slot, Stop::Move);
         }
     }

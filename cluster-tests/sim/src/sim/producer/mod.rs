@@ -53,6 +53,8 @@ pub(super) struct Producer {
     /// The streams and timers of the router's lanes.
     lanes: BTreeMap<Slot, Lane>,
     reach: Reach,
+    /// Unless this list is empty, the producer connects only to these nodes.
+    entrances: Vec<usize>,
     on_backlog_full: OnBacklogFull,
     rng: Rng,
     /// The `Instant` that represents the virtual time 0. The client library uses only differences between `Instant`s.
@@ -72,7 +74,8 @@ pub(super) struct Producer {
 }
 
 impl Producer {
-    fn new(id: ProducerId, options: &Options) -> Self {
+    /// With `is_patient`, no message times out during a lasting block.
+    fn new(id: ProducerId, options: &Options, is_patient: bool) -> Self {
         let mut rng = Rng::stream(options.seed, &format!("producer {}", id.0));
         let indirect = rng.pick(&[Reach::OldMap, Reach::NoMap, Reach::NoMap, Reach::Balancer]).unwrap();
         let reach = if rng.chance(options.indirect_per_mille) { indirect } else { Reach::Direct };
@@ -80,7 +83,7 @@ impl Producer {
         let of_client = ProducerOptions {
             batch_bytes_max: usize::try_from(options.batch_max * (options.payload_bytes + OVERHEAD_BYTES)).unwrap(),
             unanswered_requests_max: rng.pick(&[1, 4]).unwrap(),
-            delivery_timeout: Duration::from_secs(rng.pick(&[2, 12]).unwrap()),
+            delivery_timeout: Duration::from_secs(if is_patient { 60 } else { rng.pick(&[2, 12]).unwrap() }),
             silence_timeout: SILENCE_TIMEOUT,
             want_positions: true,
             ..ProducerOptions::default()
@@ -89,6 +92,7 @@ impl Producer {
             router: Router::new(of_client, id),
             lanes: BTreeMap::new(),
             reach,
+            entrances: Vec::new(),
             on_backlog_full: rng.pick(&choices).unwrap(),
             rng,
             zero: Instant::now(),
@@ -120,8 +124,33 @@ impl Producer {
 impl World {
     pub(super) fn add_producer(&mut self) {
         let at = self.producers.len();
-        self.producers.push(Producer::new(ProducerId(at as u64 + 1), &self.options));
+        self.producers.push(Producer::new(ProducerId(at as u64 + 1), &self.options, false));
         self.schedule.after(Duration::from_millis(at as u64), Event::Producer(at));
+    }
+
+    /// Adds a producer that only [`World::step_probe`] drives, and returns its index. It has no map and uses only the nodes
+    /// `entrances`. When that list is empty, it goes to the leaders.
+    pub(super) fn add_probe(&mut self, entrances: &[usize]) -> usize {
+        let at = self.producers.len();
+        let reach = if entrances.is_empty() { Reach::Direct } else { Reach::NoMap };
+        let usual = Producer::new(ProducerId(at as u64 + 1), &self.options, true);
+        self.producers.push(Producer { reach, entrances: entrances.to_vec(), ..usual });
+        at
+    }
+
+    /// Like [`World::produce`], but pushes one message to each of `vbuckets`.
+    pub(super) fn step_probe(&mut self, at: usize, vbuckets: &[VBucketId]) {
+        self.fetch_map(at);
+        self.check_lanes(at);
+        self.take_outcomes(at);
+        vbuckets.iter().for_each(|vbucket| self.add_message_to(at, *vbucket, 0));
+        self.push_on(at);
+    }
+
+    /// Makes a probe an ordinary producer.
+    pub(super) fn release_probe(&mut self, at: usize) {
+        self.producers[at].entrances.clear();
+        self.schedule.after(Duration::ZERO, Event::Producer(at));
     }
 
     /// Runs a producer's periodic step. The producer updates its map, checks its timeouts, and pushes new messages.
@@ -175,6 +204,10 @@ impl World {
             0 => (vbucket, if has_ttl { self.options.ttl_ms } else { 0 }),
             _ => self.next_of_flood(vbucket),
         };
+        self.add_message_to(at, vbucket, ttl_ms);
+    }
+
+    fn add_message_to(&mut self, at: usize, vbucket: VBucketId, ttl_ms: u64) {
         let which = self.rngs.clients.below(KEYS_PER_VBUCKET);
         let now = self.now();
         let this = &mut self.producers[at];

@@ -148,9 +148,14 @@ impl World {
 
     /// The worker for a vbucket, mostly at its leader. `None` when that worker does not run.
     pub(super) fn target(&mut self, vbucket: VBucketId) -> Option<Target> {
+        self.target_of(vbucket, false)
+    }
+
+    /// With `is_exact`, a vbucket that has a leader gets no other worker.
+    pub(super) fn target_of(&mut self, vbucket: VBucketId, is_exact: bool) -> Option<Target> {
         let leader = self.metadata.map().vbucket(vbucket).and_then(|it| self.node_of(it.leader?));
         let any = usize::try_from(self.shop.rng.below(self.nodes.len() as u64)).unwrap();
-        let node = leader.filter(|_| self.shop.rng.chance(700)).unwrap_or(any);
+        let node = leader.filter(|_| self.shop.rng.chance(700) || is_exact).unwrap_or(any);
         Some((WorkerId { node, shard: vbucket.0 % self.shards() }, self.nodes[node].life))
             .filter(|target| self.answers(*target))
     }

@@ -161,7 +161,9 @@ impl World {
 
     fn call(&mut self, request: Request, purpose: Purpose) {
         let group = GroupName::new(&self.shop.workers.definition.group).unwrap();
-        let Some(to) = self.target(vbucket_of(&group, self.vbuckets)) else { return };
+        // Each lost settlement stops an ordered queue until its deadline, so a long queue would never drain.
+        let is_exact = self.nemesis.is_calm && matches!(purpose, Purpose::Settle(_));
+        let Some(to) = self.target_of(vbucket_of(&group, self.vbuckets), is_exact) else { return };
         self.say(|| format!("the shop calls {}: {purpose:?}", to.0));
         let opened =
             self.tell(to.0, |coordinator, host, out| coordinator.open_call(host, Weighed::new(encode(request))?, out));

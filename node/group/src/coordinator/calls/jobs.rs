@@ -30,6 +30,7 @@ use crate::jobs::Nack;
 use crate::members::{ANONYMOUS, Lease, MemberId, PAGE_BYTES, Poll, PollId, Taken};
 use crate::outbox::Outbox;
 use crate::record::Gap;
+use crate::throttle::COMMIT_TIMEOUT;
 
 /// The most takers that wait at one group, and the most passes over its jobs.
 const TAKERS_MAX: usize = 16_384;
@@ -40,8 +41,8 @@ const VISITS_MAX: usize = 8_192;
 /// The lookups that wait for one commit are encoded in one step. Their large responses may have this size together.
 const SHOWN_BYTES_MAX: usize = 16 << 20;
 const SMALL_RESPONSE_BYTES_MAX: usize = 1 << 10;
-/// A call fails when its commit takes longer.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// A list with a larger part of its response keeps its turn.
+const WAITING_LIST_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Default)]
 pub(crate) struct JobCalls {
@@ -234,7 +235,9 @@ impl JobCalls {
     pub(crate) fn scan(&mut self, cx: &mut Context<'_>, group: &mut Group, has_unread: bool) {
         let Some((call, mut scan, mut response, mut bytes)) = self.scans.pop_front() else { return };
         if !visit(group, &mut scan, &mut response, &mut bytes) {
-            if changes_many(&scan) && self.visits.saturating_add(group.jobs().step_visits()) < VISITS_MAX {
+            let is_one_step =
+                changes_many(&scan) && self.visits.saturating_add(group.jobs().step_visits()) < VISITS_MAX;
+            if is_one_step || is_large(&response, bytes) {
                 self.scans.push_front((call, scan, response, bytes));
             } else {
                 self.scans.push_back((call, scan, response, bytes));
@@ -292,6 +295,7 @@ impl JobCalls {
         }
         // An empty response says that no job waits.
         while !group.has_steps_left()
+            && !group.is_throttled()
             && let Some(&(_, call)) = self.wait_ends.first().filter(|(end, _)| *end <= now || !self.gaps.is_empty())
         {
             if let Some(poll) = self.remove_taker(call) {
@@ -304,7 +308,7 @@ impl JobCalls {
             late.abandon(cx, group, Some(cx.refusal(ErrorCode::NotEnoughReplicas, reason)));
         }
         let times = [
-            self.wait_ends.first().map(|(end, _)| *end),
+            self.wait_ends.first().map(|(end, _)| *end).filter(|_| !group.is_throttled()),
             self.uncommitted.front().map(|it| it.until),
             self.scans.front().map(|_| now),
             self.recalling.first().map(|(.., until)| *until),
@@ -427,6 +431,11 @@ fn delete_returned(group: &mut Group, scan: &mut Scan, response: &mut JobsRespon
         response.count += u64::from(is_waiting && group.delete_job(vbucket, offset));
         is_open
     });
+}
+
+/// Whether a list must finish before the other passes continue. Each of them would otherwise keep thousands of decoded jobs.
+fn is_large(response: &JobsResponse, bytes: usize) -> bool {
+    !response.jobs.is_empty() && response.jobs.len() * size_of::<Job>() + bytes > WAITING_LIST_BYTES_MAX
 }
 
 fn changes_many(scan: &Scan) -> bool {

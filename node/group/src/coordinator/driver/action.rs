@@ -47,6 +47,9 @@ pub enum Action {
     AskEnds(CallId, Vec<VBucketId>),
     /// Send the [`Demands`](crate::Demands) to the other nodes soon.
     RequestRound,
+    /// Count this many bytes in the node's room, instead of the previous number. They are the jobs that have left the heap for
+    /// records without a commit. Other groups would otherwise take their room.
+    CountSaving(usize),
     /// Count a group with at least this many bytes in its user's share, instead of the previous claim.
     Claim(GroupName, usize),
     /// The roster of this group is stored or removed. Update the node's own copy of the definition.

@@ -36,6 +36,10 @@ pub trait Host {
     fn is_cut_from(&self, _vbucket: VBucketId) -> bool {
         false
     }
+    /// Whether unread answers take the memory that the node's other clients need.
+    fn is_crowded(&self) -> bool {
+        false
+    }
     /// The rules of patterns and permissions.
     fn patterns(&self) -> &dyn Patterns;
     /// The groups that the node has a definition of, and whose records are lost.

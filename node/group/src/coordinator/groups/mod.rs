@@ -23,7 +23,7 @@ use crate::coordinator::instance::{Asker, Instance, InstanceState, Removal, Runn
 use crate::coordinator::limits::{Heap, can_run};
 use crate::coordinator::reading::{Admission, Need};
 use crate::coordinator::requests::{Asked, First, Weighed};
-use crate::coordinator::storage::vbucket_of;
+use crate::coordinator::storage::{record_with_key, vbucket_of};
 use crate::group::EndedJobs;
 use crate::options::GroupName;
 
@@ -147,6 +147,15 @@ impl Coordinator {
     /// The result is known at once.
     pub fn delete(&mut self, host: &mut dyn Host, name: &GroupName, out: &mut Vec<Action>) -> Result<CallId, Deletion> {
         self.begin_deletion(host, name, Asker::Operator, out)
+    }
+
+    /// Handles a record with jobs that the shard has copied to new memory. The jobs then release the old memory.
+    pub fn handle_moved(&mut self, shard: &dyn ShardView, key: &[u8]) {
+        if let Some((name, record)) = record_with_key(shard, key)
+            && let Some(instance) = self.by_name.get(&name).and_then(|key| self.instances.get_mut(key))
+        {
+            instance.share_record(&record);
+        }
     }
 
     /// Ends each group that this worker no longer coordinates: its vbucket has another leader, or another epoch. The next
@@ -284,6 +293,9 @@ impl Coordinator {
         if let Some(left) = instance.running().and_then(|running| running.group.time_left(clock.now)) {
             self.keeper.look_at(clock.now.plus(left.max(keeper::OWN_IDLE_PAUSE)));
         }
+        // Other workers must see these bytes before they see the smaller heap.
+        let saving_bytes = instance.running().map_or(0, |running| running.room.saving_bytes);
+        self.heap.replace_saving(&mut instance.saving_bytes, saving_bytes, out);
         let heap_bytes = instance.state.heap_bytes(&self.settings);
         self.heap.replace(&mut instance.heap_bytes, heap_bytes, out);
     }
@@ -362,7 +374,10 @@ impl Coordinator {
 
     /// Stops a group, and fails its calls with `refusal`. The stored state remains, so the group can start again.
     fn end(&mut self, host: &mut dyn Host, key: InstanceKey, refusal: &Refusal, out: &mut Vec<Action>) {
-        let Some(Instance { mut site, state, turn_at, mut heap_bytes }) = self.instances.remove(&key) else { return };
+        let Some(Instance { mut site, state, turn_at, mut heap_bytes, mut saving_bytes }) = self.instances.remove(&key)
+        else {
+            return;
+        };
         self.by_name.remove(&site.name);
         self.timers.remove(&(turn_at, key));
         self.admission.note(key, Need::None);
@@ -373,6 +388,7 @@ impl Coordinator {
         let mut cx = Context { clock: host.clock(), host, settings: &self.settings, site: &mut site, out };
         let ended = state.end(&mut cx, refusal);
         self.heap.replace(&mut heap_bytes, ended.as_ref().map_or(0, |ended| ended.heap_bytes), out);
+        self.heap.replace_saving(&mut saving_bytes, 0, out);
         self.ended.extend(ended);
     }
 }

@@ -25,6 +25,8 @@ use crate::options::{Options, Start};
 
 /// A change fails when it takes longer.
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// The most seeks of one group that wait for their positions. Each has a subscription with all patterns of the group.
+const SEEKS_MAX: usize = 8;
 
 /// The changes of a running group that wait for their response, each with its deadline.
 #[derive(Default)]
@@ -71,6 +73,10 @@ impl Changes {
             }
             ChangeKind::Delete => unreachable!("the instance deletes a group"),
             ChangeKind::Seek { keeps_from } => {
+                let is_seeking = |it: &&(_, Awaited)| matches!(it.1, Awaited::Positions { .. } | Awaited::Starts(_));
+                if self.0.values().filter(is_seeking).count() >= SEEKS_MAX {
+                    return Err(cx.refusal(ErrorCode::Overloaded, "too many seeks are under way; retry"));
+                }
                 let mut reader = LogReader::default();
                 let start = if keeps_from.is_some() { Start::Earliest } else { Start::Live };
                 reader.open_at(cx, running.group.options(), start);
@@ -137,14 +143,23 @@ impl Changes {
         }
         let is_committed =
             |awaited: &Awaited| matches!(awaited, Awaited::Commit { batch, .. } if batch.is_stored(group));
+        // One commit can answer a crowd of changes, and a definition can be large. So equal responses share their memory.
+        let mut responses = BTreeMap::new();
         for (call, (_, awaited)) in self.0.extract_if(.., |_, (until, awaited)| *until <= now || is_committed(awaited))
         {
             match awaited {
                 Awaited::Commit { batch, note, dropped } if batch.is_stored(group) => {
-                    let response =
-                        ConsumeResponse { definition: Some(definition(group)), note, dropped, ..Default::default() };
-                    cx.save_definition();
-                    cx.out.extend([Action::Respond(call, frame::encode(&response)), Action::End(call, None)]);
+                    let response = responses.entry((note, dropped)).or_insert_with_key(|(note, dropped)| {
+                        cx.save_definition();
+                        let definition = Some(definition(group));
+                        frame::encode(&ConsumeResponse {
+                            definition,
+                            note: note.clone(),
+                            dropped: *dropped,
+                            ..Default::default()
+                        })
+                    });
+                    cx.out.extend([Action::Respond(call, response.clone()), Action::End(call, None)]);
                 }
                 Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Gates(_) | Awaited::Commit { .. } => {
                     let late = format!("the change is not committed after {TIMEOUT:?}, and may still take effect");

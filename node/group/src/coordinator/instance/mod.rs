@@ -26,6 +26,7 @@ use crate::coordinator::driver::{Action, CallId, Context, Deletion, Ends, Host, 
 use crate::coordinator::limits::heap_bytes;
 use crate::coordinator::requests::{Asked, ChangeKind, check_group_access};
 use crate::group::EndedJobs;
+use crate::record::BacklogRecord;
 
 pub(crate) struct Instance {
     pub(crate) site: Site,
@@ -34,6 +35,8 @@ pub(crate) struct Instance {
     pub(crate) turn_at: Timestamp,
     /// The group's memory, as the node's budget counts it.
     pub(crate) heap_bytes: usize,
+    /// Its part of [`Action::CountSaving`](crate::Action::CountSaving).
+    pub(crate) saving_bytes: usize,
 }
 
 pub(crate) struct InstanceState {
@@ -68,11 +71,18 @@ impl Instance {
     fn new(phase: Phase, site: Site) -> Self {
         let state =
             InstanceState { phase, waiting: Vec::new(), changes: Changes::default(), deleting: None, ended: None };
-        Self { site, state, turn_at: Timestamp::default(), heap_bytes: 0 }
+        Self { site, state, turn_at: Timestamp::default(), heap_bytes: 0, saving_bytes: 0 }
     }
 
     pub(crate) fn running(&self) -> Option<&Running> {
         if let Phase::Running(running) = &self.state.phase { Some(running) } else { None }
+    }
+
+    /// Lets the jobs of a running group share the memory of this committed record.
+    pub(crate) fn share_record(&mut self, record: &BacklogRecord) {
+        if let Phase::Running(running) = &mut self.state.phase {
+            running.group.share_record(record);
+        }
     }
 
     /// Makes the next turn store the group's changes without the usual interval. Returns whether there are any.

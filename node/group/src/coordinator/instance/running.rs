@@ -134,6 +134,7 @@ impl Running {
         let has_members = self.has_members();
         let room = self.room.limits(cx, &self.group, has_members);
         self.group.set_room(room);
+        self.group.set_crowded(cx.now(), cx.host.is_crowded());
         self.group.set_clock(cx.clock);
     }
 

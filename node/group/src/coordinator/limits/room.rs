@@ -36,6 +36,8 @@ pub(crate) struct GroupRoom {
     updates: Option<u64>,
     /// The bytes that the group has read since the last report.
     pub(crate) arrived_bytes: usize,
+    /// The group's part of [`Action::CountSaving`], as of the last report. Small batches count nothing, so they cause no action.
+    pub(crate) saving_bytes: usize,
     /// The latest limit that the memory of the nodes has allowed. `None` before the first one.
     allowed_bytes: Option<usize>,
     /// The advice that the demand has for rejected producers.
@@ -58,6 +60,8 @@ pub(crate) struct Heap {
     pub(crate) bytes: usize,
     /// The figure in the node's budget. It is at least `bytes`, and does not change with each message.
     counted_bytes: usize,
+    /// The latest [`Action::CountSaving`].
+    saving_bytes: usize,
 }
 
 impl Heap {
@@ -69,6 +73,14 @@ impl Heap {
         if !(needed..=needed + slack).contains(&self.counted_bytes) {
             self.counted_bytes = needed;
             out.push(Action::Records(CountHeap(needed)));
+        }
+    }
+
+    /// Replaces the [`GroupRoom::saving_bytes`] of one group.
+    pub(crate) fn replace_saving(&mut self, of_group: &mut usize, bytes: usize, out: &mut Vec<Action>) {
+        if *of_group != bytes {
+            self.saving_bytes = self.saving_bytes - std::mem::replace(of_group, bytes) + bytes;
+            out.push(Action::CountSaving(self.saving_bytes));
         }
     }
 }
@@ -173,8 +185,11 @@ impl GroupRoom {
     fn common_limit(&self, cx: &Context<'_>, group: &Group, has_members: bool, elsewhere: usize) -> usize {
         let mut node = cx.host.shard().room();
         node.backlogs += usize::from(group.record_bytes() == 0);
+        // The node's figure still has a batch that is committed since the last report.
+        node.used_bytes = node.used_bytes.saturating_sub(self.saving_bytes) + group.uncommitted_bytes();
         // The node's budget does not count the latest arrivals yet. With them, each would raise its own limit.
-        let here = limit_for(&node, group.backlog_bytes().saturating_sub(self.arrived_bytes), has_members);
+        let counted_bytes = group.backlog_bytes().saturating_sub(self.arrived_bytes);
+        let here = limit_for(&node, counted_bytes, has_members);
         let allowed = here.min(elsewhere);
         if Bug::ErodeBacklog.is_planted() {
             return allowed;
@@ -182,7 +197,7 @@ impl GroupRoom {
         // At a full node, the limit would follow the backlog downwards with each finished job, and the next arrival would find no
         // room. So a group keeps a little of the room that it has had, and only growth meets the limit.
         let before = self.allowed_bytes.unwrap_or(if group.record_bytes() > 0 { usize::MAX } else { 0 });
-        allowed.max(before.min(group.backlog_bytes() + working_bytes(&node)))
+        allowed.max(before.min(counted_bytes + working_bytes(&node)))
     }
 
     /// Counts a group in its user's share. Returns that user.
@@ -201,6 +216,7 @@ impl GroupRoom {
     /// the advice for rejected producers.
     pub(crate) fn report(&mut self, cx: &mut Context<'_>, group: &Group, is_reading: bool, cure: &str) {
         let user = self.claim(cx, group);
+        self.saving_bytes = if user.is_some() { 0 } else { group.uncommitted_bytes() / STEP_BYTES * STEP_BYTES };
         let options = group.options();
         let rejects = options.when_full() == WhenFull::Reject;
         let unsaved_bytes = group.jobs().unsaved().cost();

@@ -47,6 +47,14 @@ pub(crate) fn stored_record(shard: &dyn ShardView, group: &GroupName, name: Stri
     Some(BacklogRecord { name, payload })
 }
 
+/// The committed record with this key, and its group.
+pub(crate) fn record_with_key(shard: &dyn ShardView, key: &[u8]) -> Option<(GroupName, BacklogRecord)> {
+    let (group, name) = std::str::from_utf8(key).ok()?.strip_prefix(GROUP_RECORDS)?.split_once('/')?;
+    let group = GroupName::new(group).ok()?;
+    let record = stored_record(shard, &group, name.to_owned())?;
+    Some((group, record))
+}
+
 /// The rosters in the vbuckets that a shard leads.
 pub(crate) fn led_rosters(shard: &dyn ShardView) -> Vec<StoredRoster> {
     let led = shard.vbuckets().iter().filter(|vbucket| shard.lead(*vbucket).is_some());

@@ -53,9 +53,11 @@ impl Positions {
         let uses_table = out.has_cursors;
         let changed_pages: BTreeSet<u16> = changed.iter().map(|(id, _)| page_of(*id)).collect();
         let mut changed = changed.into_iter().peekable();
-        let ids = group.progress().vbucket_ids().filter(|id| uses_table || changed_pages.contains(&page_of(*id)));
         let progress = |id| changed.next_if(|(of, _)| *of == id).or_else(|| Some((id, group.stored_progress(id)?)));
-        let all: Vec<_> = ids.filter_map(progress).collect();
+        let all: Vec<_> = match uses_table {
+            true => group.progress().vbucket_ids().filter_map(progress).collect(),
+            false => changed_pages.iter().flat_map(|page| vbuckets_of(*page)).filter_map(progress).collect(),
+        };
         let (mut records, mut removals) = (Vec::new(), Vec::new());
         for page in all.chunk_by(|(one, _), (other, _)| page_of(*one) == page_of(*other)) {
             let Some(number) = page.first().map(|(id, _)| page_of(*id)) else { continue };
@@ -94,6 +96,10 @@ pub(crate) fn stored_floors(
 
 fn page_of(vbucket: VBucketId) -> u16 {
     vbucket.0 / PAGE_VBUCKETS
+}
+
+fn vbuckets_of(page: u16) -> impl Iterator<Item = VBucketId> {
+    (0..PAGE_VBUCKETS).map(move |index| VBucketId(page * PAGE_VBUCKETS + index))
 }
 
 fn page_record(number: u16, payload: Vec<u8>) -> BacklogRecord {

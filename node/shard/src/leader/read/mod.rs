@@ -17,7 +17,7 @@ mod confirmations;
 
 use std::time::Duration;
 
-use broky_proto::id::{Epoch, Member, Offset, VBucketId};
+use broky_proto::id::{Epoch, MapVersion, Member, Offset, VBucketId};
 use broky_proto::planted::Bug;
 use broky_proto::time::{PushTime, Timestamp};
 use broky_proto::v1::{ErrorCode, Position};
@@ -73,6 +73,8 @@ struct Read {
     cluster_ns: i64,
     open: Vec<Question>,
     outcome: PartOutcome,
+    /// The followers that the open questions waited for at the latest look, and the version of the map then.
+    awaited: (MapVersion, Vec<Member>),
 }
 
 /// One unanswered message of a read.
@@ -135,6 +137,7 @@ impl Leader<'_> {
             cluster_ns: now.cluster_ns,
             open,
             outcome,
+            awaited: Default::default(),
         });
     }
 
@@ -163,9 +166,25 @@ impl Leader<'_> {
 
     /// Gives an outcome to the messages of a read that need not wait. Returns whether all have one.
     fn advance_read(&self, read: &mut Read, awaited: &mut Vec<Member>) -> bool {
+        let (version, followers) = &mut read.awaited;
+        followers.retain(|member| !self.leading.reads.confirmations.covers(*member, read.round));
+        // A read can have a question for each vbucket. So it rests while it cannot end.
+        if followers.is_empty() || *version != self.cluster.version || self.now >= read.deadline {
+            self.review_questions(read);
+        }
+        for member in &read.awaited.1 {
+            if !awaited.contains(member) {
+                awaited.push(*member);
+            }
+        }
+        read.open.is_empty()
+    }
+
+    fn review_questions(&self, read: &mut Read) {
         let mut open = std::mem::take(&mut read.open);
+        let mut awaited = Vec::new();
         open.retain(|question| {
-            match self.is_current(question, read.round, awaited) {
+            match self.is_current(question, read.round, &mut awaited) {
                 Ok(true) => self.answer_question(question, read),
                 Ok(false) if self.now < read.deadline => return true,
                 Ok(false) => reject(&mut read.outcome, &question.entry, UNCONFIRMED),
@@ -174,7 +193,7 @@ impl Leader<'_> {
             false
         });
         read.open = open;
-        read.open.is_empty()
+        read.awaited = (self.cluster.version, awaited);
     }
 
     /// Checks the two conditions of the module header. Adds the followers that have not confirmed `round` to `awaited`.
@@ -215,7 +234,9 @@ impl Leader<'_> {
         let found = self.retained.get(vbucket, key_partition, message.slice_ref(fields.key.of(&message)));
         let is_live =
             |stored: &&Bytes| stored_messages(stored).flatten().all(|(_, it)| !scan(it).is_expired(read.cluster_ns));
-        if let Some(stored) = found.filter(is_live) {
+        // A crowd can ask for a value with very many headers, whose scan takes milliseconds.
+        let needs_scan = self.retained.has_expired(read.cluster_ns);
+        if let Some(stored) = found.filter(|stored| !needs_scan || is_live(stored)) {
             read.outcome.exceptions.push(Exception { index: entry.index, kind: ExceptionKind::Found(stored.clone()) });
         }
     }

@@ -8,6 +8,7 @@
 //! the retained values has no token until it has them all.
 
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use broky_proto::frame::{self, PREFIX_LEN};
@@ -22,8 +23,8 @@ use prost::Message as _;
 use super::message;
 use crate::gateway::deliveries::{Deliveries, Item};
 use crate::gateway::position::{IdError, Position, SUFFIX_CHANGES_MAX, suffix_of, trimmed};
-use crate::memory::clients::Charge;
-use crate::worker::Session;
+use crate::memory::account::{Charge, Purpose};
+use crate::worker::{Session, Subscriber};
 
 /// A batch takes no further message at this size.
 const BATCH_BYTES: usize = 32 << 10;
@@ -72,9 +73,16 @@ struct Suffix {
 }
 
 impl Batches {
-    pub(super) async fn open(session: &Session, request: SubscribeRequest, agent: &str) -> Result<Self, Refusal> {
+    pub(super) async fn open(
+        session: &Session,
+        request: SubscribeRequest,
+        agent: &str,
+        deadline: Option<Duration>,
+    ) -> Result<Self, Refusal> {
         let SubscribeRequest { patterns, start, resume_token, key_partitions, omit_tokens, name, short_tokens } =
             request;
+        // An older node does not announce the resumes that it gets.
+        let shows_progress = !name.is_empty() && !omit_tokens && session.has_level(Level::KEEPING);
         let mut open = v1::Open {
             patterns: patterns.into_iter().map(Bytes::from).collect(),
             key_partitions: key_partitions.into_iter().map(Bytes::from).collect(),
@@ -84,10 +92,12 @@ impl Batches {
         let start = start_of(&open, start, &resume_token, session.vbuckets())?;
         let new_position = if session.has_level(Level::KEEPING) { Position::with_patterns } else { Position::new };
         let position = (!omit_tokens).then(|| new_position(&open));
+        let subscriber = Subscriber::new(session.user_name(), &open, deadline.filter(|_| shows_progress));
         open.start = Some(v1::Start { start: Some(start.clone()) });
         let (mut deliveries, confirmed) = Deliveries::open(session, open).await?;
         deliveries.leave_when_aside();
-        let charge = session.charge_reader(confirmed.vbuckets as usize * OFFSET_BYTES)?;
+        let charge = session.account().take(Purpose::Reader, confirmed.vbuckets as usize * OFFSET_BYTES)?;
+        subscriber.into_iter().for_each(|subscriber| deliveries.await_resume(subscriber));
         let suffix = short_tokens.then(Suffix::default);
         let builder = Builder { suffix, ..Builder::new(&confirmed, &start, position) };
         Ok(Self { deliveries, builder, postponed: None, _charge: charge })

@@ -30,7 +30,7 @@ use broky_proto::wire::Shape;
 use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, stream};
 use http::{Request, Response};
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::Full;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 use tower_service::Service as _;
@@ -44,7 +44,7 @@ use super::standard::StandardBody;
 use super::status::{bound_message, violation};
 use crate::gateway::trace::trace_of;
 use crate::gateway::value::{NO_VALUE, read_value};
-use crate::memory::process::Reservation;
+use crate::memory::account::Purpose;
 use crate::worker::{PushTurn, Session, client_name};
 
 pub(super) const SUBSCRIBE: &str = "/broky.pubsub.v1.PubSub/Subscribe";
@@ -61,7 +61,7 @@ pub(super) enum Method {
 enum Call {
     Push { turn: PushTurn, trace: Vec<(String, Bytes)>, is_repeat: bool },
     Ask { session: Session, timeout: Option<Duration> },
-    Subscribe { session: Session, agent: String, opened: mpsc::SyncSender<Batches> },
+    Subscribe { session: Session, agent: String, timeout: Option<Duration>, opened: mpsc::SyncSender<Batches> },
 }
 
 type Answer<T> = Result<tonic::Response<T>, Status>;
@@ -114,9 +114,7 @@ async fn serve_ask(
     shape: Shape,
 ) -> Result<Response<StandardBody>, Refusal> {
     let call = Call::Ask { session: session.clone(), timeout: timeout_of(&request) };
-    let response = call.serve(&session, request, shape).await?;
-    // A slow client can keep a large answer for long.
-    Ok(response.map(|body| StandardBody::new(body.map_frame(move |it| it.map_data(|data| session.counted(data))))))
+    call.serve(&session, request, shape).await
 }
 
 async fn serve_subscribe(
@@ -128,7 +126,7 @@ async fn serve_subscribe(
     // grpcurl needs no padding, and would print it.
     let small = if agent.starts_with("grpcurl") { SmallFrames::default() } else { small };
     let (opened, batches) = mpsc::sync_channel(1);
-    let call = Call::Subscribe { session: session.clone(), agent, opened };
+    let call = Call::Subscribe { session: session.clone(), agent, timeout: timeout_of(&request), opened };
     let response = call.serve(&session, request, Shape::PUBSUB_SUBSCRIBE).await?;
     let Ok(batches) = batches.try_recv() else { return Ok(response) };
     Ok(response.map(|_| StandardBody::new(Unsent::new(session, batches, small))))
@@ -153,7 +151,11 @@ impl Call {
         let mut requests = Messages::new(session, request, bytes_max, too_large);
         let message = requests.next().await.ok_or_else(|| violation("the call holds no request"))??;
         drop(requests);
-        let _reservation = Reservation::new(copies * shape.weigh(&message)?)?;
+        if matches!(self, Self::Ask { .. }) {
+            // The session charges the decoded call, but cannot refuse it any more.
+            session.account().check(Purpose::Request, message.len())?;
+        }
+        let _reservation = session.account().take(Purpose::Decoding, copies * shape.weigh(&message)?)?;
         let prefix = Bytes::copy_from_slice(&frame::prefix(message.len()));
         let mut request = Request::new(Full::new(prefix.chain(message)));
         *request.uri_mut() = uri;
@@ -179,8 +181,8 @@ impl PubSub for Call {
     }
 
     async fn subscribe(&self, request: tonic::Request<SubscribeRequest>) -> Answer<Self::SubscribeStream> {
-        let Self::Subscribe { session, agent, opened } = self else { wrong_kind() };
-        let batches = Batches::open(session, request.into_inner(), agent).await;
+        let Self::Subscribe { session, agent, timeout, opened } = self else { wrong_kind() };
+        let batches = Batches::open(session, request.into_inner(), agent, *timeout).await;
         let sent = opened.try_send(batches.map_err(|refusal| status_of(&refusal))?);
         assert!(sent.is_ok(), "a call opens one subscription");
         Ok(tonic::Response::new(stream::empty()))
@@ -191,8 +193,7 @@ impl PubSub for Call {
         let GetRequest { key, key_partition } = request.into_inner();
         let request = ValueRequest { key: key.into(), key_partition: key_partition.into() };
         let found = read_value(session, request, false).await.map_err(|refusal| status_of(&refusal))?;
-        let mut value = found.ok_or_else(|| Status::not_found(format!("NO_VALUE: {NO_VALUE}")))?;
-        value.payload = session.charged_read(value.payload).map_err(|refusal| status_of(&refusal))?;
+        let value = found.ok_or_else(|| Status::not_found(format!("NO_VALUE: {NO_VALUE}")))?;
         Ok(tonic::Response::new(message::of(value)))
     }
 

@@ -45,9 +45,14 @@ impl Groups {
         self.0[group].attempts_used(vbucket, offset) > 0
     }
 
+    /// Notes that a coordinator has assigned a message. Its member must settle it again, even if it has processed it before.
+    pub(in crate::sim) fn note_assigned(&mut self, group: usize, vbucket: VBucketId, offset: Offset) {
+        self.0[group].just_processed.remove(&(vbucket, offset.0));
+    }
+
     /// Checks the messages whose deadline has expired right after a pause of their coordinator.
     pub(in crate::sim) fn check_late_after_pause(&self, group: usize, late: &[(VBucketId, u64)]) -> Result<(), Broken> {
-        match late.iter().find(|place| self.0[group].settled.contains(place)) {
+        match late.iter().find(|place| self.0[group].just_processed.contains(place)) {
             Some(place) => {
                 Err(("own pause", format!("{place:?} is processed, and uses an attempt right after a pause")))
             }

@@ -18,6 +18,11 @@ pub(super) struct Cost {
 }
 
 impl View {
+    /// Allows one more batch, because a node that rejects pushes has asked the group for higher floors.
+    pub(in crate::sim) fn excuse_batch(&mut self) {
+        self.cost.batches = self.cost.batches.saturating_sub(1);
+    }
+
     /// Counts a batch of records that cursors have caused. `traffic_bytes` is the memory of all messages so far.
     pub(in crate::sim) fn check_cost(&mut self, now: Timestamp, traffic_bytes: u64) -> Result<(), Broken> {
         let (since, bytes_before) = *self.cost.first.get_or_insert((now, traffic_bytes));

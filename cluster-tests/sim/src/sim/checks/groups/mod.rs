@@ -59,6 +59,8 @@ pub(in crate::sim) struct Facts {
     stored: Stored,
     /// The messages that a member has processed, or that have a committed dead letter.
     settled: BTreeSet<(VBucketId, u64)>,
+    /// The messages that a member has processed since their latest assignment.
+    just_processed: BTreeSet<(VBucketId, u64)>,
     /// The offset ranges that the group's coordinators could not read, as `(vbucket, from, to)`. `to` is exclusive.
     lost: Vec<(VBucketId, u64, u64)>,
     /// The messages that a full backlog has dropped.
@@ -123,6 +125,7 @@ impl Groups {
     /// Notes that a member has processed a message.
     pub(in crate::sim) fn note_processed(&mut self, group: usize, vbucket: VBucketId, offset: u64) {
         self.0[group].settled.insert((vbucket, offset));
+        self.0[group].just_processed.insert((vbucket, offset));
     }
 
     /// Whether a member has processed the message, it has expired, or its dead letter is committed.
