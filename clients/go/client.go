@@ -64,6 +64,8 @@ type Client struct {
 	tokenFile   func() *string
 	token       atomic.Pointer[string] // nil until tokenFunc has supplied one
 	producers   producers
+	joiner      joiner
+	isTraced    atomic.Bool // the program's instrumentation gives each request a trace, which only one caller may have
 	name        string
 	reporters   map[string]*reporter // by server
 }
@@ -102,7 +104,10 @@ func New(options Options) (*Client, error) {
 		return nil, err
 	}
 	c.connections = newConnections(options.HTTPClient, latestTLS)
+	// Such a RoundTripper can take a trace, or other headers, from each caller's context.
+	c.isTraced.Store(cloneTransport(c.connections.client) == nil)
 	c.turn.Store(uint32(rand.IntN(len(c.servers))))
+	c.joiner.lanes = map[string]*lane{}
 	c.producers.places = make(chan struct{}, producersMax)
 	return c, nil
 }
@@ -180,6 +185,8 @@ type answer struct {
 	status int
 	header http.Header
 	body   []byte
+	// followsUnknown tells that an earlier attempt may have taken effect.
+	followsUnknown bool
 }
 
 func (c *Client) do(ctx context.Context, r request) error {
@@ -192,6 +199,11 @@ func (c *Client) do(ctx context.Context, r request) error {
 	refusals := 0
 	var failure *Error
 	isUnknown := false
+	accept := r.accept
+	r.accept = func(a answer) *Error {
+		a.followsUnknown = isUnknown
+		return accept(a)
+	}
 	for failures, timeouts := 0, 0; ; failures++ {
 		token, isFresh, err := c.credentials(ctx, deadline)
 		if err != nil {
@@ -275,7 +287,7 @@ func readAnswer(server string, response *http.Response) (answer, *Error) {
 	if err != nil {
 		return answer{}, unreachable(server, err)
 	}
-	return answer{server, response.StatusCode, response.Header, body}, nil
+	return answer{server: server, status: response.StatusCode, header: response.Header, body: body}, nil
 }
 
 func (c *Client) server(turn uint32) string {

@@ -67,23 +67,43 @@ type jsonMessage struct {
 func encodeMessages(messages []Message) ([]byte, error) {
 	encoded := make([]jsonMessage, len(messages))
 	for index, m := range messages {
-		j := jsonMessage{
-			// JSON can make a text six times as long, and base64 only by a third.
-			PayloadBase64: m.Payload, HeadersBase64: map[string][]byte{},
-			Retain: m.Retain, TTLMs: milliseconds(m.TTL), Priority: m.Priority,
-			DelayMs: milliseconds(max(m.Delay, 0)), DueMs: unixMilliseconds(m.Due),
-			IfAbsent: m.IfAbsent, IfOffset: m.IfOffset, AnnounceExpiry: m.AnnounceExpiry, Evictable: m.Evictable,
-			KeyBase64: []byte(m.Key), PartitionBase64: []byte(m.Partition),
+		if err := encoded[index].set(m); err != nil {
+			return nil, err
 		}
-		for name, value := range m.Headers {
-			if !utf8.ValidString(name) {
-				return nil, malformed("the name of the header %q is not UTF-8", name)
-			}
-			j.HeadersBase64[name] = []byte(value)
-		}
-		encoded[index] = j
 	}
 	return json.Marshal(encoded)
+}
+
+// lineOf encodes a message, or a job with this name. It returns nil for an invalid message.
+func lineOf(m Message, name string) []byte {
+	var job struct {
+		jsonMessage
+		Name string `json:"name,omitempty"`
+	}
+	job.Name = name
+	if job.set(m) != nil || !utf8.ValidString(name) {
+		return nil
+	}
+	line, _ := json.Marshal(&job)
+	return line
+}
+
+func (j *jsonMessage) set(m Message) error {
+	*j = jsonMessage{
+		// JSON can make a text six times as long, and base64 only by a third.
+		PayloadBase64: m.Payload, HeadersBase64: map[string][]byte{},
+		Retain: m.Retain, TTLMs: milliseconds(m.TTL), Priority: m.Priority,
+		DelayMs: milliseconds(max(m.Delay, 0)), DueMs: unixMilliseconds(m.Due),
+		IfAbsent: m.IfAbsent, IfOffset: m.IfOffset, AnnounceExpiry: m.AnnounceExpiry, Evictable: m.Evictable,
+		KeyBase64: []byte(m.Key), PartitionBase64: []byte(m.Partition),
+	}
+	for name, value := range m.Headers {
+		if !utf8.ValidString(name) {
+			return malformed("the name of the header %q is not UTF-8", name)
+		}
+		j.HeadersBase64[name] = []byte(value)
+	}
+	return nil
 }
 
 func (j *jsonMessage) message() Message {

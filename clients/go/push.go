@@ -2,10 +2,10 @@ package broky
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"math/rand/v2"
 	"net/url"
+	"regexp"
 	"slices"
 	"strconv"
 	"sync"
@@ -13,6 +13,8 @@ import (
 )
 
 const bodyBytesMax = 4 << 20
+
+var plainKey = regexp.MustCompile(`^\w[\w.:-]{0,255}$`)
 
 // An Outcome is the result of pushing one message.
 type Outcome struct {
@@ -24,13 +26,35 @@ type Outcome struct {
 	Offset    uint64
 }
 
-// Push pushes a message, and waits for its commit. Calls that overlap have no order.
+// Push pushes a message, and waits for its commit. Calls that overlap share a request, and have no order.
 func (c *Client) Push(ctx context.Context, message Message) (Outcome, error) {
-	outcomes, err := c.PushMany(ctx, []Message{message})
-	if len(outcomes) == 0 {
-		return Outcome{}, err
+	deadline := c.deadline()
+	var outcome Outcome
+	alone := func() error {
+		outcomes, err := c.pushMany(ctx, []Message{message}, deadline)
+		if len(outcomes) > 0 {
+			outcome = outcomes[0]
+		}
+		return err
 	}
-	return outcomes[0], err
+	// A joined request is repeated after one of its callers has left. A cancelled value could then replace a later one.
+	if c.isTraced.Load() || len(message.Payload) > lineBytesMax || message.Retain {
+		err := alone()
+		return outcome, err
+	}
+	result, err := c.joiner.join(ctx, joinedCall{
+		lane:  "push",
+		line:  func() []byte { return lineOf(message, "") },
+		alone: alone,
+		together: func(ctx context.Context, callers []*caller) {
+			c.sendJoined(ctx, request{path: "push", query: query{}, deadline: deadline}, callers)
+		},
+	})
+	if result != nil {
+		outcome = result.asOutcome()
+		outcome.Err, _ = err.(*Error)
+	}
+	return outcome, err
 }
 
 // PushMany pushes messages in their order, in one request. That request has at most 4 MiB, or about 3 MiB of payloads.
@@ -41,38 +65,27 @@ func (c *Client) PushMany(ctx context.Context, messages []Message) ([]Outcome, e
 	if len(messages) == 0 {
 		return nil, nil
 	}
+	return c.pushMany(ctx, messages, c.deadline())
+}
+
+func (c *Client) pushMany(ctx context.Context, messages []Message, deadline time.Time) ([]Outcome, error) {
 	r, err := pushOf(messages)
 	if err != nil {
 		return nil, err
 	}
+	var merged []jsonOutcome
 	var outcomes []Outcome
-	r.accept = func(a answer) *Error {
-		var latest []struct {
-			refusal
-			Duplicate bool   `json:"duplicate"`
-			VBucket   int    `json:"vbucket"`
-			Offset    uint64 `json:"offset,string"`
+	r.accept = func(a answer) (failure *Error) {
+		if merged, failure = mergeOutcomes(merged, a, len(messages)); failure != nil {
+			return failure
 		}
-		body := a.body
-		if r.path != "push" {
-			body = slices.Concat([]byte("["), body, []byte("]"))
-		}
-		if json.Unmarshal(body, &latest) != nil || len(latest) != len(messages) || latest[0].Outcome == "" {
-			return a.failure()
-		}
-		for index, it := range latest {
-			outcome := Outcome{Duplicate: it.Duplicate, VBucket: it.VBucket, Offset: it.Offset}
-			if it.Outcome != "committed" {
-				outcome.Err = it.asError()
-			}
-			if index == len(outcomes) {
-				outcomes = append(outcomes, outcome)
-			}
-			outcomes[index] = firmer(outcomes[index], outcome)
+		outcomes = make([]Outcome, len(merged))
+		for index, it := range merged {
+			outcomes[index] = it.asOutcome()
 		}
 		return decisiveFailure(outcomes)
 	}
-	err = c.asProducer(ctx, len(messages), func(p *producer, deadline time.Time) error {
+	err = c.asProducer(ctx, deadline, len(messages), func(p *producer) error {
 		r.query = p.numbers(r.query)
 		r.deadline = deadline
 		err := c.do(ctx, r)
@@ -92,12 +105,24 @@ func (c *Client) PushMany(ctx context.Context, messages []Message) ([]Outcome, e
 	return outcomes, err
 }
 
-// pushOf sends a single message as the body itself, when its JSON is too large for a request.
+func (o jsonOutcome) asOutcome() Outcome {
+	outcome := Outcome{Duplicate: o.Duplicate, VBucket: o.VBucket, Offset: o.Offset}
+	if !o.isStored() {
+		outcome.Err = o.asError()
+	}
+	return outcome
+}
+
+// pushOf sends a single large message as the body itself, which needs no encoding. A proxy could change an unusual key
+// in the URL, or refuse long headers there. So such a message goes this way only when its JSON is too large for a request.
 func pushOf(messages []Message) (request, error) {
-	body, err := encodeMessages(messages)
 	m := messages[0]
-	if len(body) <= bodyBytesMax || len(messages) > 1 || len(m.Payload) > bodyBytesMax {
-		return request{path: "push", query: query{}, body: body}, err
+	canBeBody := len(messages) == 1 && len(m.Payload) > lineBytesMax && len(m.Payload) <= bodyBytesMax
+	if !canBeBody || len(m.Headers) > 0 || m.Partition != "" || !plainKey.MatchString(m.Key) {
+		body, err := encodeMessages(messages)
+		if !canBeBody || len(body) <= bodyBytesMax {
+			return request{path: "push", query: query{}, body: body}, err
+		}
 	}
 	q := query{}.set("partition", m.Partition).set("retain", m.Retain).set("ttl_ms", m.TTL).set("priority", m.Priority)
 	q.set("delay_ms", max(m.Delay, 0)).set("due_ms", m.Due)
@@ -105,16 +130,9 @@ func pushOf(messages []Message) (request, error) {
 	if m.IfOffset != nil {
 		q.set("if_offset", strconv.FormatUint(*m.IfOffset, 10))
 	}
-	err = q.addHeaders(m.Headers)
-	return request{path: "push/" + url.PathEscape(m.Key), query: q, body: m.Payload}, err
-}
-
-// firmer returns the outcome to report, of two for one message. A retry can lack the offset or the first reason.
-func firmer(earlier, later Outcome) Outcome {
-	if earlier.Err != nil && (earlier.Err.Retry || later.Err == nil) {
-		return later
-	}
-	return earlier
+	err := q.addHeaders(m.Headers)
+	// The transport can still read the body of an abandoned attempt when the caller reuses its buffer.
+	return request{path: "push/" + url.PathEscape(m.Key), query: q, body: slices.Clone(m.Payload)}, err
 }
 
 // decisiveFailure returns the failure that decides about a retry, or nil when all messages are committed.
@@ -153,8 +171,7 @@ type producers struct {
 }
 
 // asProducer lends a producer with count sequences to one request. The wait for it counts towards the timeout.
-func (c *Client) asProducer(ctx context.Context, count int, send func(p *producer, deadline time.Time) error) error {
-	deadline := time.Now().Add(c.timeout)
+func (c *Client) asProducer(ctx context.Context, deadline time.Time, count int, send func(*producer) error) error {
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 	pool := &c.producers
@@ -179,7 +196,7 @@ func (c *Client) asProducer(ctx context.Context, count int, send func(p *produce
 		pool.mutex.Unlock()
 		<-pool.places
 	}()
-	err := send(&p, deadline)
+	err := send(&p)
 	// The timeout of a write matches context.DeadlineExceeded, whatever the last attempt has met.
 	if failure, ok := err.(*Error); ok && failure.Retry && !time.Now().Before(deadline) {
 		failure.err = errors.Join(failure.err, context.DeadlineExceeded)

@@ -1,11 +1,13 @@
 package broky
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"log/slog"
 	"net/url"
 	"strconv"
+	"strings"
 	"time"
 )
 
@@ -117,7 +119,51 @@ func (options QueueOptions) query() query {
 }
 
 // Enqueue adds a job to a queue, and waits for its commit. A full queue fails at once, with [CodeBacklogFull].
+// Calls that overlap share a request, and have no order.
 func (c *Client) Enqueue(ctx context.Context, queue string, payload []byte, options JobOptions) (Enqueued, error) {
+	deadline := c.deadline()
+	var enqueued Enqueued
+	alone := func() (err error) {
+		enqueued, err = c.enqueue(ctx, queue, payload, options, deadline)
+		return err
+	}
+	if c.isTraced.Load() || len(payload) > lineBytesMax || !options.canJoin() {
+		err := alone()
+		return enqueued, err
+	}
+	path := pathOf(queue, "enqueue-many")
+	result, err := c.joiner.join(ctx, joinedCall{
+		lane:  path + "?" + strconv.FormatBool(options.Create),
+		line:  func() []byte { return lineOf(options.message(queue, payload), options.Name) },
+		alone: alone,
+		together: func(ctx context.Context, callers []*caller) {
+			c.sendJoined(ctx, request{path: path, query: query{}.set("create", options.Create), deadline: deadline}, callers)
+		},
+	})
+	if result != nil && err == nil {
+		enqueued = Enqueued{Outcome: result.Outcome, ID: result.ID}
+	}
+	return enqueued, err
+}
+
+// canJoin reports whether a request with several jobs has the same effect as the job's own request.
+func (o *JobOptions) canJoin() bool {
+	for name := range o.Headers {
+		if strings.Contains(name, "=") {
+			return false
+		}
+	}
+	return !o.Replace && o.Window == 0 && o.Every == 0 && o.Cron == "" && o.Zone == ""
+}
+
+func (o *JobOptions) message(queue string, payload []byte) Message {
+	return Message{
+		Key: cmp.Or(o.Key, queue), Partition: o.Partition, Payload: payload, Headers: o.Headers,
+		TTL: o.TTL, Priority: o.Priority, Delay: o.Delay, Due: o.Due,
+	}
+}
+
+func (c *Client) enqueue(ctx context.Context, queue string, payload []byte, options JobOptions, deadline time.Time) (Enqueued, error) {
 	q := query{}.set("name", options.Name).set("replace", options.Replace).set("window_ms", options.Window)
 	q.set("delay_ms", max(options.Delay, 0)).set("due_ms", options.Due)
 	q.set("every_ms", options.Every).set("cron", options.Cron).set("zone", options.Zone)
@@ -126,22 +172,22 @@ func (c *Client) Enqueue(ctx context.Context, queue string, payload []byte, opti
 	if err := q.addHeaders(options.Headers); err != nil {
 		return Enqueued{}, err
 	}
-	return c.order(ctx, pathOf(queue, "enqueue"), q, payload)
+	return c.order(ctx, pathOf(queue, "enqueue"), q, payload, deadline)
 }
 
 // Cancel removes the job with this name, and ends its schedule. The outcome is "cancelled", "stopped", "running" or
 // "missing". Only "cancelled" means that no worker has had the job.
 func (c *Client) Cancel(ctx context.Context, queue, name string) (string, error) {
-	result, err := c.order(ctx, pathOf(queue, "cancel"), query{}.set("name", name), nil)
+	result, err := c.order(ctx, pathOf(queue, "cancel"), query{}.set("name", name), nil, c.deadline())
 	return result.Outcome, err
 }
 
-func (c *Client) order(ctx context.Context, path string, q query, body []byte) (Enqueued, error) {
+func (c *Client) order(ctx context.Context, path string, q query, body []byte, deadline time.Time) (Enqueued, error) {
 	var result struct {
 		Enqueued
 		NextDueMs json.RawMessage `json:"next_due_ms"`
 	}
-	err := c.asProducer(ctx, 1, func(p *producer, deadline time.Time) error {
+	err := c.asProducer(ctx, deadline, 1, func(p *producer) error {
 		return c.do(ctx, request{path: path, query: p.numbers(q), body: body, deadline: deadline, accept: into(&result)})
 	})
 	if result.Warning != "" {

@@ -285,7 +285,7 @@ func (w *worker) runJob(stop context.Context, job *Job, limit time.Duration) {
 	}
 	// The retries outlast an outage, so that a finished job does not run again.
 	for {
-		err := w.client.do(ctx, request{path: pathOf(w.queue, settlement.verb), query: q})
+		err := w.client.settle(ctx, w.queue, settlement.verb, q)
 		if err != nil && !isLost {
 			w.OnError(err, job)
 		}
