@@ -155,7 +155,7 @@ TABLE = [
           f"scripts/check jobs --binary {BROKY}; scripts/check stops --binary {BROKY}",
           needs=("build-release", "build-go"), tools=("linux", "languages")),
     Stage("clients", GATE, STRAINS, "the packages for TypeScript and Go: kills, frozen nodes, their calls and their settings",
-          f"scripts/check clients --binary {BROKY} kills freezes calls variables",
+          f"scripts/check clients --binary {BROKY} kills freezes calls variables joined",
           needs=("build-release", "build-go"), tools=("linux", "languages")),
     Stage("clients-all", LONG, STRAINS, "these packages also with bad links, bad input, users and services",
           f"scripts/check clients --binary {BROKY}", needs=("build-release", "build-go"), tools=("linux", "languages")),
@@ -165,7 +165,7 @@ TABLE = [
     Stage("workers-all", LONG, STRAINS, "these workers also with pauses, a slow link and time limits",
           f"scripts/check workers --binary {BROKY} --wheel {WHEEL}/*.whl",
           needs=("build-release", "build-wheel", "build-go", "clippy"), tools=("linux", "languages")),
-    Stage("client-packages", GATE, COMPUTES, "the tests of these packages; tsc, gofmt and go vet for them and their manual pages",
+    Stage("client-packages", GATE, WAITS, "the tests of these packages; tsc, gofmt and go vet for them and their manual pages",
           "scripts/check client-packages", needs=("build-go",), tools=("languages",)),
     Stage("interop", GATE, WAITS, "generated gRPC clients, reflection and promtool", f"scripts/check interop --binary {BROKY}",
           needs=("build-release",), tools=("linux", "clients", "prometheus")),
@@ -179,11 +179,18 @@ TABLE = [
     Stage("waits", GATE, STRAINS, "each kind of client leaves a node that is cut off, and reads from a lone survivor",
           f"scripts/check waits --binary {BROKY} --wheel {WHEEL}/*.whl --quick direct haproxy survivor",
           needs=("build-release", "build-wheel", "build-go"), tools=WAITS_TOOLS),
+    Stage("gaps", GATE, STRAINS, "no client gets a gap beside floods of other keys on full nodes",
+          f"scripts/check gaps --binary {BROKY} --wheel {WHEEL}/*.whl",
+          needs=("build-release", "build-wheel", "build-go"), tools=("linux", "clients", "languages")),
     Stage("firewalls", GATE, WAITS, "a rule that drops some packets of the raft leader does not stop the other nodes",
           f"scripts/check firewalls --binary {BROKY} in-leader-3 out-leader-3", needs=("build-release",),
           tools=("linux", "root", "network-lab")),
     Stage("firewalls-all", LONG, MEASURES, "each such rule, at the raft leader and at a follower, on three and five nodes",
           f"scripts/check firewalls --binary {BROKY}", needs=("build-release",), tools=("linux", "root", "network-lab")),
+    Stage("ports", GATE, STRAINS, "a steady load of jobs at a node that does not coordinate them dials no connections",
+          f"scripts/check ports --binary {BROKY} --jobs 3000 plain lists", needs=("build-release",), tools=("linux", "root", "network-lab")),
+    Stage("ports-all", LONG, STRAINS, "100,000 such jobs at a node with 2,000 ports, also with TLS",
+          f"scripts/check ports --binary {BROKY}", needs=("build-release",), tools=("linux", "root", "network-lab")),
     Stage("mistakes", GATE, WAITS, "broky chaos exposes wrong programs, and passes the correct one",
           f"scripts/check mistakes --binary {BROKY} --seeds 1 --seconds 30 no-retry-key no-token one-address no-deadline correct",
           needs=("build-release",), tools=("linux", "clients")),
@@ -212,6 +219,11 @@ TABLE = [
           f"scripts/check cgroups --binary {BROKY} --workers 4 --loads uploads rooms full-burst restart;"
           f" scripts/check cgroups --binary {BROKY} --workers 4 --loads answers drift --resize",
           needs=("build-release",), tools=("linux", "root")),
+    Stage("cgroups-2", GATE, STRAINS, "frozen gRPC subscribers beside a flood, in a cgroup of version 2",
+          f"scripts/check cgroups --binary {BROKY} --workers 4 --version-2 --nodes 1 --clients 100 --calls 'grpc PubSub/Subscribe, flood'",
+          needs=("build-release",), tools=("linux", "root", "user-mode-linux")),
+    Stage("calls", LONG, STRAINS, "each call with its largest answer, from 1,000 clients that read slowly or never",
+          f"scripts/check cgroups --binary {BROKY} --workers 4 --calls", needs=("build-release",), tools=("linux", "root")),
     Stage("threads", GATE, STRAINS, "a light load runs on one thread, and a heavy one on all",
           f"scripts/check threads --binary {BROKY}", needs=("build-release",), tools=("linux",)),
     Stage("counts", GATE, STRAINS, "the instructions, tasks, allocations and clock readings of a message stay near their recorded values",
@@ -352,6 +364,7 @@ TABLE = [
           scripts/bench/groups --binary {BROKY} --old {OLD} --runs 1 --values 10000
           scripts/bench/jobs --binary {BROKY} --old {OLD} --quick
           scripts/bench/python --binary {BROKY} --runs 1
+          scripts/bench/languages --binary {BROKY} --turns 1
           scripts/bench/tasks --binary {BROKY} --runs 1 --tasks 100
           scripts/bench/channels --binary {BROKY} --runs 1
           scripts/bench/reads --binary {BROKY} --calls 500
@@ -367,7 +380,7 @@ TABLE = [
           scripts/bench/compare --broky {BROKY} --quick --rows 1-1-128 --quiet-wait 0 --retries 0 --report-only --out target/ci/compare.json
           scripts/bench/plot target/ci/compare.json --out target/ci/compare.svg""",
           needs=("build-release", "build-fast-wheel", "build-old", "build-harness"),
-          tools=("linux", "root", "nats", "valkey", "bench", "bench-peers", "valgrind", "languages", "grpc-go", "nats-go")),
+          tools=("linux", "root", "nats", "valkey", "bench", "bench-peers", "valgrind", "languages", "grpc-go", "nats-go", "node-redis")),
     Stage("retries", LONG, STRAINS, "retry keys at the full rate of stock gRPC for five minutes, and a million producers",
           f"scripts/check retries --binary {BROKY}", needs=("build-release",), tools=("linux", "clients", "languages", "grpc-go", "nats-go")),
     Stage("crowd", LONG, MEASURES, "10,000 idle groups: their memory, their failover, and their cost for other pushes",

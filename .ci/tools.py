@@ -184,6 +184,14 @@ def network_lab() -> None:
     debian(ip="iproute2", cc="gcc", nft="nftables")
 
 
+def user_mode_linux() -> None:
+    """A kernel with cgroups of version 2, unless this machine has them."""
+    controllers = Path("/sys/fs/cgroup/cgroup.controllers")
+    if not controllers.exists() or "memory" not in controllers.read_text().split():
+        require(platform.machine() == "x86_64", "User-mode Linux needs x86-64: use a machine with cgroups of version 2")
+        debian(**{"linux.uml": "user-mode-linux"}, ip="iproute2")
+
+
 WHEEL_TOOLS = (ROOT / "python/requirements-build.txt").read_text().splitlines()
 TARGETS = ("aarch64-apple-darwin", "aarch64-unknown-linux-gnu", "x86_64-pc-windows-msvc")
 TOOLS: dict[str, Callable[[], list[Path] | None]] = {
@@ -211,6 +219,7 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     # The oldest Rust that broky supports.
     "cross": partial(conda, "cross", *(f"{name}={RUST_MIN}.0" for name in ("rust", *(f"rust-std-{it}" for it in TARGETS)))),
     "arm64": partial(debian, qemu_aarch64="qemu-user", aarch64_linux_gnu_gcc="gcc-aarch64-linux-gnu libc6-dev-arm64-cross"),
+    "user-mode-linux": user_mode_linux,
     "valgrind": partial(debian, valgrind="valgrind", ss="iproute2", cc="gcc"),
     "nginx": partial(debian, nginx="nginx"),
     "haproxy": partial(debian, haproxy="haproxy"),
@@ -233,6 +242,7 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     "grpc-java": partial(debian, grpc_java_plugin="protobuf-compiler-grpc-java-plugin protobuf-compiler default-jdk-headless libgrpc-java"
                          " libnetty-java libperfmark-java libprotobuf-java"),
     "nats-go": lambda: None if Path("/usr/share/gocode/src/github.com/nats-io/nats.go").is_dir() else apt("golang-github-nats-io-go-nats-dev"),
+    "node-redis": lambda: None if Path("/usr/share/nodejs/redis").is_dir() else apt("node-redis"),
     "jq": partial(debian, jq="jq"),
     "curl": partial(debian, curl="curl"),
 }

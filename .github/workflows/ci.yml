@@ -33,9 +33,9 @@ jobs:
             stages: platforms interface fuzz
           - name: tests
             stages: clippy tests tests-grpc root-tests ipv6 models sim control-sim planted-bugs
-              demo quick-look accept starved queues connections cgroups threads counts upgrade chaos chaos-majority chaos-shipped chaos-more chaos-containers compose
+              demo quick-look accept starved queues connections cgroups cgroups-2 threads counts upgrade chaos chaos-majority chaos-shipped chaos-more chaos-containers compose
               alerts interop feeds floods memory openapi page http proxy customers kafka jobs clients clients-all client-packages bench-modes
-              python workers workers-all subscribers waits firewalls mistakes stubs mqtt readme recipes manual packages
+              python workers workers-all subscribers waits gaps firewalls ports mistakes stubs mqtt readme recipes manual packages
     steps:
       - uses: actions/checkout@v7
         with:

@@ -22,7 +22,7 @@ from functools import partial
 from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from checks.clients import bad_links, progress, tls
+from checks.clients import bad_links, joined, progress, tls
 from checks.clients.language_load import Load, ask, wait_until_empty
 from checks.clients.languages import Call, Client, Driver, install_go, install_typescript, run
 from checks.nodes import FOUR_WORKERS, Cluster, Node, Processes, get, port_of, post, wait_for
@@ -42,6 +42,8 @@ def main() -> None:
     parts = {part.__name__: partial(part, options.binary) for part in (kills, calls, links, bad_input, security, services)}
     parts["variables"] = partial(tls.check, options.binary, COMMANDS)
     parts["progress"] = partial(progress.check, options.binary, COMMANDS)
+    parts["joined"] = partial(joined.check, options.binary, COMMANDS)
+    parts["joined_faults"] = partial(joined.through_faults, options.binary, COMMANDS)
     parts["freezes"] = partial(freezes, options.binary, options.timed)
     with Processes() as owner, ThreadPoolExecutor() as pool:
         typescript = pool.submit(install_typescript, owner.folder / "typescript")

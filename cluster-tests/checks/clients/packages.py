@@ -16,6 +16,7 @@ from checks.compatibility.interface_typescript import install_comparison
 from checks.nodes import Processes
 from checks.script import ROOT, run_part
 
+OUT_OF_DATE = "is out of date: run `npm run build` in clients/typescript"
 WRONG_CALLS = """
 // @ts-expect-error
 await client.enqueue("mail", "x", { delay: 5 });
@@ -37,10 +38,13 @@ def typescript(folder: Path) -> str:
     version = re.findall(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[0]
     assert json.loads((source / "package.json").read_text())["version"] == version, f"package.json must have the version {version}"
     install_typescript(folder)
+    run(source, "tsc", "--project", "src")
+    run(source, "node", "bundle.js", folder / "bundle.js")
+    assert (folder / "bundle.js").read_text() == (source / "broky.js").read_text(), f"broky.js {OUT_OF_DATE}"
     run(source, "node", "--test")
     run(source, "tsc", "--declarationDir", folder / "types")
     is_current = (folder / "types/broky.d.ts").read_text() == (source / "broky.d.ts").read_text()
-    assert is_current, "broky.d.ts is out of date: run tsc in clients/typescript"
+    assert is_current, f"broky.d.ts {OUT_OF_DATE}"
     (folder / "manual.ts").write_text("".join(blocks("docs/typescript.md", "ts")) + WRONG_CALLS)
     (folder / "readme.ts").write_text("".join(blocks("clients/typescript/README.md", "ts")))
     options = ("--strict", "--noEmit", "--skipDefaultLibCheck", "--target", "es2022", "--module", "nodenext")
@@ -53,7 +57,7 @@ def typescript(folder: Path) -> str:
     assert required == run(folder, "node", "--input-type=module", "-e", f'import * as broky from "broky"; {listing}'), required
     lints = ("--skipLibCheck", "--noUnusedLocals", "--noUnusedParameters", "--erasableSyntaxOnly")
     run(folder, "tsc", *options, *lints, install_comparison(folder))
-    return "the package passes its tests, broky.d.ts is current, require works, and the manual's code has the types of the installed package"
+    return "the package passes its tests, its generated files are current, require works, and the manual's code has the types of the installed package"
 
 
 def go(folder: Path) -> str:

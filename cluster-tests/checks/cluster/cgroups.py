@@ -2,6 +2,9 @@
 
 Each size gets one cluster, and its loads follow one another. After each load, the cluster must have its values and jobs, and
 must serve. During each load, a light client must not wait for more than 5 s. This needs root.
+
+With --calls, many clients make each call of the client port at once, and read its largest answer slowly or never. The load
+`answers` is the short form of that. Both fail when calls.py lacks a call.
 """
 
 from __future__ import annotations
@@ -15,26 +18,27 @@ import socket
 import subprocess
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
-from http.client import HTTPException
 from pathlib import Path
 
-from checks.cluster import worst_answers, worst_requests
+from checks.cluster import calls, guest, worst_answers, worst_requests
 from checks.cluster.memory import push
-from checks.nodes import MIB, Cluster, Node, connect_to, post, stop_at_once, wait_for_value
-from checks.script import allow_files, in_turn, new_parser, unavailable
+from checks.cluster.worst_answers import light_client
+from checks.nodes import MIB, Cluster, Node, connect_to, get, post, stop_at_once, wait_for_value
+from checks.script import Parts, allow_files, in_turn, new_parser, run_part, unavailable
 
 # With its key, such a payload nearly fills the default --message-max.
 LARGEST_BYTES = MIB - 1_000
 PRODUCERS = 1_000
 PAUSE_SECONDS = 3
-LIGHT_WAIT_MAX_SECONDS = 5
 # These loads stop the node of the light client.
 STOPS = ("restart", "crash")
 VALUES = 200
 JOBS = 50
+DRIFTING_SIZES = (200, 500, 1_000, 1_500, 2_500, 700)
 
 
 def parent_group() -> tuple[Path, dict[str, str]]:
@@ -46,16 +50,24 @@ def parent_group() -> tuple[Path, dict[str, str]]:
     return Path("/sys/fs/cgroup"), {"memory.max": "{}", "memory.swap.max": "0"}
 
 
+def has_version_2() -> bool:
+    controllers = Path("/sys/fs/cgroup/cgroup.controllers")
+    return controllers.exists() and "memory" in controllers.read_text().split()
+
+
 def set_limit(group: Path, limit: int) -> None:
     for name, text in parent_group()[1].items():
         (group / name).write_text(text.format(limit))
 
 
+def group_of(node: Node) -> Path:
+    return parent_group()[0] / f"broky-{os.getpid()}-{node.name}"
+
+
 @contextmanager
 def confined(node: Node, limit: int) -> Iterator[Path]:
     """Lets the node start in a cgroup of its own."""
-    parent, _ = parent_group()
-    group = parent / f"broky-{os.getpid()}-{node.name}"
+    group = group_of(node)
     group.mkdir()
     try:
         set_limit(group, limit)
@@ -170,7 +182,7 @@ def rooms(cluster: Cluster, _: float) -> None:
 def drift(cluster: Cluster, _: float) -> None:
     """A cache writes values of drifting sizes. One in twenty stays, and keeps a page of the allocator."""
     node = cluster.nodes[0]
-    for size in 200, 500, 1_000, 1_500, 2_500, 700:
+    for size in DRIFTING_SIZES:
         free_bytes = node.metric("broky_retained_max_bytes") - node.metric("broky_retained_bytes")
         values = ({"key": f"cache.{size}.{number}", "payload": "x" * size, "retain": True, "ttl_ms": 2_000 if number % 20 else 0}
                   for number in range(int(0.8 * free_bytes) // (size + 330)))
@@ -180,6 +192,25 @@ def drift(cluster: Cluster, _: float) -> None:
             return node.metric("broky_retained_max_bytes") - node.metric("broky_retained_bytes") > 0.9 * before
 
         cluster.wait_for("the values expire", have_expired)
+
+
+def drift_jobs(cluster: Cluster, _: float) -> None:
+    """The same for the jobs of a queue."""
+    def free_bytes() -> int:
+        counts = json.loads(wait_for_value("the counts", partial(get, cluster.clients[0], "/v1/groups/drift/counts")))
+        return int(counts["backlog_max_bytes"] - counts["backlog_bytes"])
+
+    def have_expired(before: int) -> bool:
+        return free_bytes() > 0.9 * before
+
+    cluster.create_group("drift", "drift.*")
+    for size in DRIFTING_SIZES:
+        before = free_bytes()
+        jobs = ({"key": f"drift.{number}", "payload": "x" * size, "ttl_ms": 2_000 if number % 20 else 0}
+                for number in range(int(0.8 * before) // (size + 330)))
+        cluster.push("".join(json.dumps(job) + "\n" for job in jobs).encode(), "--json")
+        cluster.wait_for("the jobs expire", partial(have_expired, before))
+    calls.succeed(cluster, "/v1/groups/drift/delete")
 
 
 def restart(cluster: Cluster, _: float) -> None:
@@ -223,11 +254,13 @@ def peaks(node: Node) -> Iterator[list[int]]:
     """Samples the memory that the kernel cannot reclaim. The list has the highest value so far, in MiB."""
     peak = [0]
     end = threading.Event()
+    stat = group_of(node) / "memory.stat" if has_version_2() else None
 
     def sample() -> None:
-        while not end.wait(0.01):
+        while not end.wait(0.05 if stat else 0.01):  # a guest's system calls are slow
             with suppress(AssertionError, OSError, IndexError):  # the node restarts
-                peak[0] = max(peak[0], node.memory_bytes("RssAnon") // MIB)
+                sockets = int(stat.read_text().split("\nsock ")[1].split()[0]) if stat else 0
+                peak[0] = max(peak[0], (node.memory_bytes("RssAnon") + sockets) // MIB)
 
     thread = threading.Thread(target=sample)
     thread.start()
@@ -245,6 +278,7 @@ LOADS: dict[str, Callable[[Cluster, float], None]] = {
     "requests": requests,
     "answers": worst_answers.read_at_once,
     "drift": drift,
+    "drift-jobs": drift_jobs,
     "rooms": rooms,
     "full-burst": burst,
     "restart": restart,
@@ -253,51 +287,71 @@ LOADS: dict[str, Callable[[Cluster, float], None]] = {
 
 
 @contextmanager
-def light_client(node: Node) -> Iterator[list[float]]:
-    """Pushes one byte after another, and repeats each push until it succeeds. The list has the longest wait so far, in seconds."""
-    longest = [0.0]
-    end = threading.Event()
-
-    def keep_pushing() -> None:
-        succeeded = time.monotonic()
-        while not end.wait(0.05):
-            status = None
-            with suppress(OSError, HTTPException):
-                status, _ = post(node.address, "/v1/push/light", b"x")
-            longest[0] = max(longest[0], time.monotonic() - succeeded)
-            if status == 200:
-                succeeded = time.monotonic()
-
-    thread = threading.Thread(target=keep_pushing)
-    thread.start()
-    try:
-        yield longest
-    finally:
-        end.set()
-        thread.join()
-
-
-def survive(binary: str, limits: list[int], flags: list[str], loads: list[str], seconds: float) -> str:
+def full_cluster(binary: str, limits: list[int], flags: list[str]) -> Iterator[Cluster]:
+    """A cluster in cgroups, with some values and jobs, and a full history."""
     cluster = Cluster(binary, "--save-on-stop", *flags, size=len(limits), has_data=True)
     with ExitStack() as stack:
         for node, limit in zip(cluster.nodes, limits):
             stack.enter_context(confined(node, limit))
         stack.enter_context(cluster)
         add_data(cluster)
-        push(cluster, "history", 16 << 10, limits[0] * len(limits) // 3)
+        push(cluster, "history", 16 << 10, limits[0] * max(len(limits), 3) // 3)
         history = cluster.nodes[0].metric("broky_memory_used_bytes") / limits[0]
         assert history > 0.5, f"the history fills only {history:.0%} of the limit"
-        texts = [f"the history fills {history:.0%}"]
+        yield cluster
+
+
+def survive(binary: str, limits: list[int], flags: list[str], loads: list[str], seconds: float) -> str:
+    texts: list[str] = []
+    with full_cluster(binary, limits, flags) as cluster:
         for name in loads:
             try:
-                with peaks(cluster.nodes[0]) as peak, light_client(cluster.nodes[0]) as wait:
+                with peaks(cluster.nodes[0]) as peak, light_client(cluster.nodes[0]) as light:
                     LOADS[name](cluster, seconds)
                     check_data(cluster)
-                assert wait[0] <= LIGHT_WAIT_MAX_SECONDS or name in STOPS, f"a light client has waited {wait[0]:.1f} s"
+                if name not in STOPS:
+                    light.check()
             except AssertionError as error:
-                raise AssertionError(f"{', '.join(texts)}; in {name}: {error}") from error
-            texts.append(f"{name} takes {peak[0]} MiB and delays a light client by {wait[0]:.1f} s")
+                raise AssertionError("; ".join([*texts, f"in {name}: {error}"])) from error
+            texts.append(f"{name} takes {peak[0]} MiB and delays a light client by {light.longest_wait():.1f} s")
     return ", ".join(texts)
+
+
+class RowFailed(Exception):
+    """Ends a cluster as failed, so that its logs stay."""
+
+
+def make_calls(start: Callable[[], AbstractContextManager[Cluster]], rows: list[tuple[str, str]], clients: int, seconds: float) -> str:
+    """Each row is a part, with the name of a call and the nodes that get it. After a failed part, the rest gets a new cluster."""
+    def make(name: str, place: str) -> str:
+        table.refill()
+        leader = worst_answers.leader(cluster)
+        others = [node for node in cluster.nodes if node is not leader]
+        nodes = {"all": [*others, leader], "leader": [leader], "follower": others[:1]}[place]
+        with ExitStack() as stack:
+            sizes = [stack.enter_context(peaks(node)) for node in (leader, *others)]
+
+            def memory() -> str:
+                return f"the leader {leader.name} takes {sizes[0][0]} MiB, the others {[size[0] for size in sizes[1:]]}"
+
+            try:
+                return f"{worst_answers.make_at_once(cluster, table.calls[name], nodes, clients, seconds)}, {memory()}"
+            except AssertionError as error:
+                raise AssertionError(f"{memory()}: {error}") from error
+
+    rest = deque(rows)
+    failed = 0
+    while rest:
+        with suppress(RowFailed), start() as cluster:
+            table = worst_answers.Table(cluster)
+            while rest:
+                name, place = rest.popleft()
+                if not run_part(f"{name}, at {place}", partial(make, name, place)):
+                    failed += 1
+                    raise RowFailed
+            check_data(cluster)
+    assert not failed, f"{failed} of {len(rows)} rows have failed"
+    return f"the cluster survives {len(rows)} rows"
 
 
 def shrink(binary: str, flags: list[str], size: int) -> str:
@@ -340,12 +394,19 @@ def resize(binary: str, flags: list[str]) -> str:
     return f"the history has {histories[0]} MiB, and later {histories[1]} MiB; the node takes {peak[0]} MiB"
 
 
-def main() -> None:
+def main() -> int | None:
     parser = new_parser(__doc__)
     parser.add_argument("--limits", nargs="*", default=["256"], metavar="MIB",
-                        help="the limit of three nodes, or one for each node, the lowest first: 256,512,2048")
+                        help="the limit of all nodes, or one for each node, the lowest first: 256,512,2048")
+    parser.add_argument("--nodes", type=int, default=3, help="the number of nodes, where --limits has one number")
+    parser.add_argument("--version-2", action="store_true",
+                        help="use cgroups of version 2, which count sockets; without them, run in a guest of User-mode Linux")
     parser.add_argument("--workers", help="default: the nodes' own choice")
     parser.add_argument("--loads", nargs="+", choices=LOADS, default=list(LOADS))
+    parser.add_argument("--calls", nargs="?", const="", metavar="REGEX",
+                        help="instead of the loads: each call of the client port with its largest answer, or the matching ones")
+    parser.add_argument("--at", nargs="+", choices=("all", "leader", "follower"), default=["all"], help="the nodes that get the calls")
+    parser.add_argument("--clients", type=int, default=worst_answers.CLIENTS, help="the number of clients that make a call at once")
     parser.add_argument("--seconds", type=float, default=2, help="the length of a load, beside its pause")
     parser.add_argument("--shrink", action="store_true", help="also load a saved file in a smaller container")
     parser.add_argument("--resize", action="store_true", help="also change the limit of a running node")
@@ -357,14 +418,23 @@ def main() -> None:
 
     def limits(text: str) -> list[int]:
         sizes = [int(mib) * MIB for mib in text.split(",")]
-        return sizes * 3 if len(sizes) == 1 else sizes
+        return sizes * options.nodes if len(sizes) == 1 else sizes
 
-    parts: dict[str, Callable[[], str]] = {
-        f"{text} MiB": partial(survive, options.binary, limits(text), flags, options.loads, options.seconds) for text in options.limits
-    }
+    if options.version_2 and not has_version_2():
+        return guest.repeat(max((sum(limits(text)) for text in options.limits), default=0))
+
+    def part(text: str) -> str:
+        if options.calls is None:
+            return survive(options.binary, limits(text), flags, options.loads, options.seconds)
+        rows = [(call.name, place) for call in calls.table("") if re.search(options.calls, call.name) for place in options.at]
+        assert rows, f"no call matches {options.calls}"
+        return make_calls(partial(full_cluster, options.binary, limits(text), flags), rows, options.clients, options.seconds)
+
+    parts: Parts = {f"{text} MiB": partial(part, text) for text in options.limits}
     if options.resize:
         parts["changed limit"] = partial(resize, options.binary, flags)
     if options.shrink:
         parts["smaller container, alone"] = partial(shrink, options.binary, flags, 1)
         parts["smaller container, beside others"] = partial(shrink, options.binary, flags, 3)
     in_turn(parts)
+    return None

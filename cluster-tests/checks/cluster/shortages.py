@@ -10,8 +10,10 @@ import subprocess
 from contextlib import ExitStack, suppress
 from functools import partial
 
+from checks.cluster import calls, framings
+from checks.cluster.worst_requests import BROKER, field
 from checks.mqtt.wire import connect, numbered
-from checks.nodes import FOUR_WORKERS, Cluster, connect_to, post
+from checks.nodes import FOUR_WORKERS, Cluster, connect_to, post, request
 from checks.script import new_parser, parts_of, side_by_side
 
 
@@ -82,12 +84,50 @@ def clients(binary: str) -> str:
 
         cluster.wait_for("the value is rejected", lambda: as_team("/v1/push/team.a?retain", bytes(100_000))[0] == 507)
         expect(cluster, "user_values", "full: ", "for team, remove values")
-        request = b"GET /v1/subscribe?pattern=team.a HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer team\r\n\r\n"
-        assert b"200 OK" in send(request).recv(100)
+        subscription = b"GET /v1/subscribe?pattern=team.a HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer team\r\n\r\n"
+        assert b"200 OK" in send(subscription).recv(100)
         assert as_team("/v1/progress", [])[0] == 200, "a report of progress counts as a connection"
         assert as_team("/v1/push/team.a")[0] == 429
         expect(cluster, "user_connections", "for team, close connections")
         return ", ".join(causes(cluster))
+
+
+def answers(binary: str) -> str:
+    with Cluster(binary, "--workers", "1", "--connection-memory", "16MiB", size=1) as cluster, ExitStack() as sockets:
+        node, = cluster.nodes
+        assert post(node.address, "/v1/push/large?retain", bytes(1_000_000))[0] == 200
+        frozen = [sockets.enter_context(connect_to(node.address, 60)) for _ in range(20)]
+        for client in frozen:
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16 << 10)
+            client.sendall(b"GET /v1/values/large HTTP/1.1\r\nhost: localhost\r\n\r\n")
+        served = [client for client in frozen if client.recv(12).endswith(b"200")]
+        assert 0 < len(served) < len(frozen), f"{len(served)} answers fit"
+        assert post(node.address, "/v1/push/light", b"x")[0] == 200
+        expect(cluster, "unread_answers", "well: ", "frozen or slow clients")
+        cluster.wait_for("a frozen client is reset", lambda: any(it.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) for it in served))
+        assert request(node.address, "GET", "/v1/values/large", b"") == (200, bytes(1_000_000))
+    return f"{len(served)} frozen clients fill the room for answers, and give way"
+
+
+def relayed(binary: str) -> str:
+    """The member's own node holds few of its jobs, so only the coordinator can end the shortage."""
+    with Cluster(binary, "--workers", "1", "--memory", "400MiB", "--connection-memory", "32MiB") as cluster:
+        cluster.create_group("mail", "mail")
+        cluster.wait_for_group("mail", "the group runs", is_running=True)
+        coordinator = cluster.node(cluster.group("mail")["node"])
+        other = next(node for node in cluster.nodes if node is not coordinator)
+        member = b"\x29" + bytes(range(1, 9))
+        first = field(1, calls.text(1, "mail") + member + calls.number(8, 100))
+        join = framings.grpc(BROKER + "Consume", first, ends=False)
+        with connect_to(other.address, 60) as frozen:
+            frozen.sendall(join.greeting)
+            frozen.recv(1)
+            frozen.sendall(join.request)
+            cluster.push((b"x" * 1_000_000 + b"\n") * 45, "mail")
+            expect(cluster, "unread_answers", "frozen or slow clients")
+            cluster.wait_for("the coordinator takes a new client", lambda: post(coordinator.address, "/v1/push/light", b"x")[0] == 200)
+            cluster.wait_for("the unread jobs are dropped", lambda: coordinator.metric("broky_connections_memory_bytes") < 16 << 20)
+    return "a frozen member at another node gives way at its coordinator"
 
 
 def sizes(binary: str) -> str:
@@ -116,4 +156,4 @@ def sizes(binary: str) -> str:
 
 
 def main() -> None:
-    side_by_side(parts_of((queues, clients, sizes), new_parser(__doc__).parse_args().binary))
+    side_by_side(parts_of((queues, clients, answers, relayed, sizes), new_parser(__doc__).parse_args().binary))

@@ -46,8 +46,9 @@ BUGS_OF_STOPS = ("save-committed-only", "trust-stale-save")
 BUGS_OF_DISKS = ("keep-old-files", "trust-cut-save")
 BUGS_OF_TEAMS = ("evict-across-shares", "backlog-takes-share")
 BUGS_OF_ACCIDENTS = ("discard-survivor", "discard-stale-save")
+BUGS_OF_BLOCKS = ("trust-other-links", "hide-stalled-link")
 BUGS_OF_MQTT = ("send-unstored", "forget-queues", "forget-received", "new-host-producer", "forget-holders")
-# The checker knows no times to live, planned stops or MQTT either.
+# The checker knows no times to live, planned stops or MQTT either, and demands no progress under a block.
 BUGS_FOR_RULES = (
     "ttl-by-wall-clock",
     "spare-needed-copy",
@@ -63,6 +64,7 @@ BUGS_FOR_RULES = (
     *BUGS_OF_DISKS,
     *BUGS_OF_TEAMS,
     *BUGS_OF_ACCIDENTS,
+    *BUGS_OF_BLOCKS,
     *BUGS_OF_MQTT,
 )
 BUGS = (
@@ -112,7 +114,13 @@ PINS = (
     f"{FLOOD} flood_per_mille=800 ttl_ms=0 push_every_ms=30 groups=2 idle_groups=0 reject_per_mille=1000 backlog_messages=0 "
     "change_every_ms=0 pause_every_ms=2000"
 )
+# Only the lasting blocks matter. On links whose delay varies, a leader waits long for a stalled one.
+BLOCKS = (
+    f"{LIGHT} shop_every_ms=0 seconds=0 lasting_blocks=2 vbuckets=4 min_isr=2 payload_bytes=700 push_every_ms=500 "
+    "link_bytes_per_ms=0 delay_min_us=1000 delay_mean_us=10000"
+)
 OPTIONS = {
+    **dict.fromkeys(BUGS_OF_BLOCKS, BLOCKS),
     **dict.fromkeys(BUGS_OF_PINS, PINS),
     **dict.fromkeys(BUGS_OF_CROWDS, f"{LIGHT} shop_every_ms=0 nodes=4 replicas=2 crowd=20 resubscribe_per_mille=100"),
     **dict.fromkeys(BUGS_OF_CREW, CREW),

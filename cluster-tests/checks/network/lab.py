@@ -12,11 +12,12 @@ from __future__ import annotations
 import ctypes
 import os
 import re
+import ssl
 import subprocess
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from http.client import HTTPConnection
+from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +50,7 @@ class Lab(Processes):
         self.namespaces: list[str] = []  # the path of each host's namespace
         self.nodes: dict[int, LabNode] = {}  # by host
         self.isolated: set[str] = set()  # the nodes that may send their clients away
+        self.tls: ssl.SSLContext | None = None  # of a client, when the nodes use TLS
         self.mutex = threading.Lock()  # of a command to the delay line
         self.delay_line: subprocess.Popen[bytes]
 
@@ -115,6 +117,14 @@ class Lab(Processes):
             with self.inside(host):
                 Path("/proc/sys/net/ipv4/tcp_congestion_control").write_text("reno")
 
+    def use_tls(self) -> None:
+        """Gives certificates to the nodes that start later, and to the connections of `connect`."""
+        folder = self.folder / "tls"
+        names = [f"n{host}={ip(host)}" for host in range(self.size)]
+        subprocess.run([self.binary, "cert", "--dir", folder, *names, "--client", "lab"], check=True, stdout=subprocess.DEVNULL)
+        self.tls = ssl.create_default_context(cafile=folder / "ca.pem")
+        self.tls.load_cert_chain(folder / "lab.pem", folder / "lab.key")
+
     def on_host(self, host: int, *command: object) -> list[str]:
         return ["nsenter", f"--net={self.namespaces[host]}", *map(str, command)]
 
@@ -130,6 +140,8 @@ class Lab(Processes):
 
     def connect(self, host: int, address: str) -> HTTPConnection:
         connection = HTTPConnection(address, CLIENT_PORT, timeout=10)
+        if self.tls:
+            connection = HTTPSConnection(address, CLIENT_PORT, timeout=10, context=self.tls)
         # A silent reconnection would start on the machine's own network.
         connection.auto_open = False
         with self.inside(host):
@@ -146,7 +158,8 @@ class Lab(Processes):
 
     def add_node(self, host: int, *flags: object) -> None:
         """Starts a node, and does not wait."""
-        self.nodes[host] = LabNode(self, host, *map(str, flags))
+        tls = ["--tls", str(self.folder / "tls")] if self.tls else []
+        self.nodes[host] = LabNode(self, host, *map(str, flags), *tls)
         self.nodes[host].start()
 
     def restart(self, host: int) -> None:

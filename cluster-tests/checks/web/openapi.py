@@ -216,6 +216,8 @@ def queue_answers(api: Api) -> None:
     call("enqueue", status=413, data=bytes(100_000))
     call("enqueue", data=bytes(40_000))
     call("enqueue", status=429, data=bytes(40_000))
+    call("enqueueMany", json=[{"key": "queue", "name": "many"}] * 2)
+    call("enqueueMany", status=422, json=[{"key": "queue"}, {"key": "queue", "payload": "x" * 40_000}])
     for _ in range(2):
         call("cancel", "name=0")
     call("countJobs")

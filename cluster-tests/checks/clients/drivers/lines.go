@@ -28,6 +28,9 @@ func main() {
 		for {
 			event, err := subscription.Next()
 			check(err)
+			if event.Gap != nil {
+				log.Fatalf("a gap: %+v", *event.Gap)
+			}
 			fmt.Println(string(event.Message.Payload))
 		}
 	case "work":
