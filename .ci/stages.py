@@ -219,7 +219,8 @@ TABLE = [
           f"scripts/check cgroups --binary {BROKY} --workers 4 --loads uploads rooms full-burst restart;"
           f" scripts/check cgroups --binary {BROKY} --workers 4 --loads answers drift --resize",
           needs=("build-release",), tools=("linux", "root")),
-    Stage("cgroups-2", GATE, STRAINS, "frozen gRPC subscribers beside a flood, in a cgroup of version 2",
+    # Not in the gate, because its guest does not start on every host.
+    Stage("cgroups-2", LONG, STRAINS, "frozen gRPC subscribers beside a flood, in a cgroup of version 2",
           f"scripts/check cgroups --binary {BROKY} --workers 4 --version-2 --nodes 1 --clients 100 --calls 'grpc PubSub/Subscribe, flood'",
           needs=("build-release",), tools=("linux", "root", "user-mode-linux")),
     Stage("calls", LONG, STRAINS, "each call with its largest answer, from 1,000 clients that read slowly or never",

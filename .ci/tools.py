@@ -12,6 +12,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable
 from functools import cache, partial
 from pathlib import Path
@@ -190,6 +191,17 @@ def user_mode_linux() -> None:
     if not controllers.exists() or "memory" not in controllers.read_text().split():
         require(platform.machine() == "x86_64", "User-mode Linux needs x86-64: use a machine with cgroups of version 2")
         debian(**{"linux.uml": "user-mode-linux"}, ip="iproute2")
+        require(guest_starts(), "User-mode Linux cannot start a process on this machine: use one with cgroups of version 2")
+
+
+def guest_starts() -> bool:
+    """Whether User-mode Linux can run a program here. On some hosts, its kernel kills the first one."""
+    with tempfile.TemporaryDirectory() as folder:
+        flags = ("rootfstype=hostfs", "ro", "con=null", "con0=null,fd:1", "quiet", f"uml_dir={folder}", "init=/bin/true")
+        guest = subprocess.run(["linux.uml", *flags], env={"HOME": folder, "PATH": os.environ["PATH"]}, stdin=subprocess.DEVNULL,
+                               capture_output=True, start_new_session=True, timeout=60, check=False)
+    # The end of the first process is a panic too, which shows its exit code.
+    return b"exitcode=0x00000000" in guest.stdout + guest.stderr
 
 
 WHEEL_TOOLS = (ROOT / "python/requirements-build.txt").read_text().splitlines()
