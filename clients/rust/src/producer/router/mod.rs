@@ -2,7 +2,7 @@
 //! does no I/O.
 //!
 //! Vbuckets (partitions) with the same leader and the same followers form a *group*, and share one lane. Vbuckets that
-//! are about to change leaders form a group of their own.
+//! are about to change leaders form a group of their own, and so do those without a leader.
 //!
 //! One lane per node would not be enough, because a node answers a request only when all its messages are settled. A
 //! vbucket that waits for a dead follower would then delay the healthy vbuckets in the same request.
@@ -73,6 +73,8 @@ struct Lane {
     is_live: bool,
     /// Whether the lane's node has left the cluster. The lane then ends once every message in it has an outcome.
     is_leaving: bool,
+    /// Whether this lane carries the vbuckets without a leader. It never becomes the lane to a leader.
+    is_for_leaderless: bool,
     /// The number of the first batch that this lane opened after the latest [`changeover`] began. The changeover moves
     /// a vbucket out of this lane only if all its unsettled messages are in batches below this number.
     split_mark: u64,
@@ -210,8 +212,8 @@ impl Router {
         let pinned = pin.lane.filter(|lane| self.lane(*lane).holds(pin) && !Bug::OvertakeOldLane.is_planted());
         let Some(destination) = destination else {
             // The vbucket has no leader in this producer's map. If it has unsettled messages, keep their lane, to
-            // preserve the order. Otherwise use any lane: every node forwards messages once it knows the new leader.
-            return pinned.or_else(|| self.any_lane()).unwrap_or_else(|| self.open_lane(None));
+            // preserve the order. Otherwise any node will do, because each forwards once it knows the new leader.
+            return pinned.unwrap_or_else(|| self.leaderless_lane());
         };
         let Some(former) = pinned else { return right.unwrap_or_else(|| self.open_destination(destination)) };
         self.change_over(former, pin, destination, right).unwrap_or(former)
@@ -263,9 +265,8 @@ impl Router {
     /// another stream.
     fn adopt(&mut self, slot: Slot) {
         let Some(routes) = &mut self.routes else { return };
-        let Some(lane) = self.lanes.get_mut(slot.at()).filter(|lane| lane.is_live && lane.target.is_none()) else {
-            return;
-        };
+        let is_free = |lane: &&mut Lane| lane.is_live && lane.target.is_none() && !lane.is_for_leaderless;
+        let Some(lane) = self.lanes.get_mut(slot.at()).filter(is_free) else { return };
         let Some(address) = &lane.connected else { return };
         let destination = routes
             .destinations
@@ -424,6 +425,7 @@ impl Router {
             self.go_on_from(None, only);
             self.lane_mut(only).target = None;
             self.lane_mut(only).is_leaving = false;
+            self.lane_mut(only).is_for_leaderless = false;
             self.routes = None;
         }
     }
@@ -439,8 +441,12 @@ impl Router {
         }
     }
 
-    fn any_lane(&self) -> Option<Slot> {
-        self.live().find(|slot| !self.lane(*slot).is_leaving)
+    /// Messages without a leader can wait until their timeout. In another lane, they would delay all later messages.
+    fn leaderless_lane(&mut self) -> Slot {
+        let open = self.live().find(|slot| self.lane(*slot).is_for_leaderless);
+        let slot = open.unwrap_or_else(|| self.open_lane(None));
+        self.lane_mut(slot).is_for_leaderless = true;
+        slot
     }
 
     fn open_destination(&mut self, destination: usize) -> Slot {
@@ -466,6 +472,7 @@ impl Router {
             connected: None,
             is_live: true,
             is_leaving: false,
+            is_for_leaderless: false,
             waits_for: Vec::new(),
         };
         let free = self.lanes.iter().position(|lane| !lane.is_live);

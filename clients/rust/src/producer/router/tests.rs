@@ -219,6 +219,21 @@ fn vbucket_without_a_leader_stays_where_it_was() {
 }
 
 #[test]
+fn vbuckets_without_a_leader_share_no_lane_with_the_others() {
+    let mut bench = Bench::new();
+    bench.map("a--b");
+    let led = bench.push(0);
+    let waiting = bench.push(1);
+    assert_ne!(waiting, led);
+    assert_eq!(bench.push(2), waiting);
+    bench.connect(waiting, "b");
+    assert_ne!(bench.push(3), waiting, "the lane is not adopted for the node that it is connected to");
+    bench.settle(waiting);
+    bench.map("aa-b");
+    assert_eq!(bench.push(1), led);
+}
+
+#[test]
 fn in_flight_limit_covers_all_lanes_together() {
     let mut bench = Bench::with(ProducerOptions { in_flight_bytes_max: 100, ..ProducerOptions::default() });
     bench.map("abca");
