@@ -338,6 +338,7 @@ pub(crate) fn restart(world: &mut World, seats: &[usize]) -> Outcome {
 /// Stops a process for 0.5 s of each 0.6 s.
 pub(crate) fn keep_stalling(world: &mut World, at: usize, times: usize) -> Outcome {
     (0..times).try_for_each(|_| {
+        world.stalled_at = Some(world.now());
         world.pause(at, Duration::from_millis(500));
         world.pass(Duration::from_millis(600))
     })

@@ -10,6 +10,9 @@ use crate::world::World;
 
 /// A node that cannot serve sends its clients away within this time, and takes them again as soon after the cut.
 const WAIT_MAX: Duration = Duration::from_millis(4_700);
+/// A process that kept stalling counts as slow for up to this time. Two limits are then longer by three stalls each.
+const SLOW_FOR: Duration = Duration::from_secs(10);
+const SLOW_EXTRA: Duration = Duration::from_secs(3);
 /// The voters have settled after this time without an accident.
 const CALM: Duration = Duration::from_secs(3);
 
@@ -21,8 +24,10 @@ pub(crate) fn cut_for_long(world: &mut World, few: &[usize], most: &[usize], cut
     let sides = [few, most].into_iter().filter(|side| !can_serve(world, side));
     let stranded: BTreeSet<usize> = sides.flatten().copied().collect();
     world.reach(format!("a lasting cut strands {} of {} nodes", stranded.len(), world.production().len()));
+    let has_slow_peer = world.stalled_at.is_some_and(|at| world.now() < at + SLOW_FOR);
+    let limit = if has_slow_peer { WAIT_MAX + SLOW_EXTRA } else { WAIT_MAX };
     world.cut(few, most, cut);
-    world.until(WAIT_MAX, |world| !dismissing(world).is_subset(&stranded))?;
+    world.until(limit, |world| !dismissing(world).is_subset(&stranded))?;
     let found = dismissing(world);
     require(found == stranded, Rule::MovesClients, || {
         format!("the seats {stranded:?} cannot serve, but {found:?} send their clients away")

@@ -152,6 +152,7 @@ fn introduce_strangers(world: &mut World) -> Outcome {
     let Some(at) = seats.iter().copied().filter(|at| strangers(at) > 0).max_by_key(strangers) else { return Ok(()) };
     world.seats[at].config.join = seats.iter().map(|at| world.seats[*at].config.addresses.peer.clone()).collect();
     world.reach("the operator introduces two clusters");
+    world.ledger.introduced = Some(at);
     world.kill(at);
     world.start(at)
 }

@@ -76,6 +76,8 @@ pub(crate) struct Ledger {
     pub(crate) abandoned_numbers: UsedNumbers,
     /// The seats whose processes have ended with the advice to take another name, since the operator's latest look.
     pub(crate) refused_namesakes: BTreeSet<usize>,
+    /// The seat that the operator has last started with `--join` to another cluster.
+    pub(crate) introduced: Option<usize>,
     /// The time of each write.
     times: Vec<Duration>,
     /// The latest write of each lineage, by its first offset. The generation is that of the write's leader.
@@ -192,6 +194,12 @@ impl World {
             }
             self.seats[at].config.level = self.seats.iter().map(|seat| seat.config.level).max().unwrap();
             self.kill(at);
+            return self.start(at);
+        }
+        if matches!(end, End::OtherCluster { .. }) && self.ledger.introduced == Some(at) {
+            self.ledger.introduced = None;
+            self.reach("the operator gives an introduced node a new folder, as its last words ask");
+            self.wipe(at);
             return self.start(at);
         }
         let is_justified = matches!(end, End::Replaced { .. }) && self.has_namesake(at);

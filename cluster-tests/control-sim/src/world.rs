@@ -57,6 +57,8 @@ pub(crate) struct World {
     pub(crate) has_busy_links: bool,
     /// Whether the proposals under a rule are as large as with the default number of vbuckets.
     pub(crate) has_large_proposals: bool,
+    /// When a process that kept stalling has stalled last.
+    pub(crate) stalled_at: Option<Duration>,
     /// The log lines of the latest step.
     pub(crate) lines: Vec<Line>,
     machines: u16,
@@ -92,6 +94,7 @@ impl World {
             ledger: Ledger::default(),
             has_busy_links: false,
             has_large_proposals: false,
+            stalled_at: None,
             lines: Vec::new(),
             machines: 0,
             names: Vec::new(),
