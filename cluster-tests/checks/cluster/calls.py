@@ -145,9 +145,10 @@ def respond(cluster: Cluster, end: threading.Event) -> Iterator[None]:
     while not end.wait(0.01):
         with suppress(OSError, HTTPException), WITHOUT_PROXY.open(url, timeout=5) as requests:
             yield
-            while not end.is_set() and (line := requests.readline()):
-                if inbox := re.search(rb'"broky-reply-to":"(.*?)"', line):
-                    request(address, "POST", f"/v1/push/{inbox[1].decode()}", bytes(LARGE), 10)
+            while not end.is_set() and (line := requests.readline()).endswith(b"\n"):
+                if headers := json.loads(line).get("headers"):
+                    target = f"/v1/push/{headers['broky-reply-to']}?header=broky-correlation-id={headers['broky-correlation-id']}"
+                    request(address, "POST", target, bytes(LARGE), 10)
                     yield
 
 

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use broky_client::{Message, SubscribeOptions};
+use broky_client::{Event, Message, SubscribeOptions};
 use broky_cluster_tests::http::{EventStream, call};
 use broky_cluster_tests::launch::embedded::{TestNode, first_offset};
 use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_ring::member::Copies;
+use futures_util::StreamExt as _;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
@@ -25,6 +26,7 @@ with_one_and_three_workers!(
     quiet_stream_has_the_heartbeats_that_it_asks_for,
     take_names_the_ack_deadline,
     request_gets_its_reply_or_the_cause,
+    requests_that_share_an_inbox_get_their_own_replies,
     routes_also_work_over_http2,
 );
 
@@ -230,6 +232,54 @@ async fn request_gets_its_reply_or_the_cause(workers: u16) {
     assert_eq!((answer.status, &answer.json()["code"]), (504, &json!("TIMED_OUT")));
     responder.abort();
     drop(responder.await);
+    node.until("broky_delivery_subscriptions", |open| open == 0.0).await;
+}
+
+async fn requests_that_share_an_inbox_get_their_own_replies(workers: u16) {
+    const CALLERS: usize = 40;
+    let node = TestNode::start(workers);
+    let client = node.client().await;
+    let mut requests = client.subscribe(SubscribeOptions::new(["echo"])).await.unwrap();
+    let mut next = async || match in_time("a request", requests.next()).await.unwrap().unwrap() {
+        Event::Message(request) => request,
+        Event::Gap(gap) => panic!("{gap:?}"),
+    };
+    let address = node.address();
+    let ask = |text: String| {
+        tokio::spawn(async move { (call(address, "POST /v1/request/echo?timeout_ms=60000", "", &text).await, text) })
+    };
+    let mut callers: Vec<_> = (0..CALLERS).map(|number| ask(number.to_string())).collect();
+    let mut held = Vec::new();
+    for _ in 0..CALLERS {
+        held.push(next().await);
+    }
+    let inboxes: BTreeSet<_> = held.iter().map(|request| request.view().reply_to().unwrap()).collect();
+    assert!(inboxes.len() < CALLERS, "{inboxes:?}");
+    // The held requests outlast the time in which their inboxes take new ones.
+    let outlasting = async {
+        let mut new_in_a_row = 0;
+        while new_in_a_row < workers {
+            callers.push(ask("later".to_owned()));
+            let request = next().await;
+            let is_new = !inboxes.contains(&request.view().reply_to().unwrap());
+            new_in_a_row = if is_new { new_in_a_row + 1 } else { 0 };
+            client.reply(request.view(), "later").await.unwrap();
+        }
+    };
+    in_time("new inboxes", outlasting).await;
+    for inbox in inboxes {
+        let guessed = Message::new(inbox.clone(), "guessed").header("broky-correlation-id", "1");
+        assert!(client.push(&[Message::new(inbox, "no id"), guessed]).await.unwrap().iter().all(Result::is_ok));
+    }
+    for request in held.iter().rev() {
+        client.reply(request.view(), request.payload().to_vec()).await.unwrap();
+        client.reply(request.view(), "again").await.unwrap();
+    }
+    for caller in callers {
+        let (answer, text) = caller.await.unwrap();
+        assert_eq!((answer.status, answer.body), (200, text));
+    }
+    drop(requests);
     node.until("broky_delivery_subscriptions", |open| open == 0.0).await;
 }
 

@@ -38,6 +38,7 @@ mod publish;
 mod readers;
 mod records;
 mod recovery;
+mod replies;
 mod requests;
 mod responders;
 mod resumes;
@@ -80,6 +81,7 @@ pub(crate) use load::{Gauge, Selection};
 pub(crate) use progress::Lag;
 pub use progress::ReaderReport;
 pub(crate) use recovery::{Recovered, Recovery};
+pub(crate) use replies::Reply;
 pub(crate) use responders::{Sought, common_prefix};
 pub(crate) use resumes::{LatestCalls, Subscriber};
 pub(crate) use search::Search;
@@ -103,6 +105,7 @@ use openings::Openings;
 use own_shard::{Core, Effects, OwnShard, Stepped};
 use readers::Readers;
 use recovery::Recoveries;
+use replies::Replies;
 use requests::Pushes;
 use responders::Departed;
 use resumes::Resumes;
@@ -115,6 +118,7 @@ struct Worker {
     clients: Clients,
     pushes: Pushes,
     readers: Readers,
+    replies: Replies,
     resumes: Arc<Resumes>,
     openings: Arc<Openings>,
     peers: Arc<Peers>,
@@ -146,6 +150,7 @@ impl Worker {
             clients: Clients::new(config),
             pushes: Pushes::new(config),
             readers: Readers::default(),
+            replies: Replies::default(),
             resumes: Resumes::new(),
             openings: config.in_transit.openings.clone(),
             peers,

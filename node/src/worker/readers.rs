@@ -23,7 +23,7 @@ use crate::threads::Cell;
 #[derive(Default)]
 pub(super) struct Reader {
     waker: Option<Waker>,
-    /// The client's connection. `None` when the reader is another node, a consumer group, or absent.
+    /// The client's connection. `None` when the reader is a node, a consumer group, or absent.
     pub(super) connection: Option<ConnectionId>,
     pub(super) name: Box<str>,
     /// When the subscription opened. `None` marks an unused entry of `Readers::table`.
@@ -59,7 +59,7 @@ pub(super) struct Readers {
 }
 
 impl Readers {
-    /// Registers the reader of a subscription. `connection` is `None` when the reader is another node or a consumer
+    /// Registers the reader of a subscription. `connection` is `None` when the reader is a node or a consumer
     /// group.
     pub(super) fn open(&self, id: ReaderId, connection: Option<ConnectionId>, name: &str) {
         let end = name.floor_char_boundary(NAME_BYTES_MAX);
@@ -199,7 +199,7 @@ impl Reader {
         }
     }
 
-    /// False for another node, and for a consumer group.
+    /// False for a node, and for a consumer group.
     pub(super) fn is_subscriber(&self) -> bool {
         self.connection.is_some() || self.absence.is_some()
     }

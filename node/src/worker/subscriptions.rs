@@ -21,10 +21,11 @@ type Next = Option<Result<Bytes, Refusal>>;
 
 impl Worker {
     /// Opens a subscription. `agent` is the client's `user-agent` header. It becomes the subscriber's name if `open`
-    /// has no name. The subscription begins when this node has reached `ends`.
+    /// has no name. The subscription begins when this node has reached `ends`. The node's own subscriptions have no
+    /// `connection`.
     pub(crate) fn open_subscription(
         self: &Arc<Self>,
-        connection: ConnectionId,
+        connection: Option<ConnectionId>,
         mut open: Open,
         ends: Ends,
         agent: &str,
@@ -34,7 +35,7 @@ impl Worker {
         }
         let name = std::mem::take(&mut open.name);
         let id = self.act(|shard, out| shard.open_subscription_after(open, ends, out))?;
-        self.readers.open(id, Some(connection), if name.is_empty() { agent } else { &name });
+        self.readers.open(id, connection, if name.is_empty() { agent } else { &name });
         Ok(id)
     }
 
@@ -53,15 +54,24 @@ impl Worker {
         self.shard.read().has_begun(id)
     }
 
-    /// The next frame for a subscription. When no frame is ready, the reader's task wakes as soon as there is one.
+    /// Like [`Worker::poll_frame`], for a caller that keeps the frame, and must charge a copy.
     ///
-    /// A large copy without room ends the subscription, and its client resumes. The caller must charge a copy that it keeps.
+    /// A large copy without room ends the subscription, and its client resumes.
+    #[inline]
     pub(crate) fn poll_subscription(&self, id: ReaderId, cx: &Context<'_>) -> Poll<Next> {
+        let next = self.poll_frame(id, cx);
+        if let Poll::Ready(Some(Ok(frame))) = &next {
+            self.clients.account.check(Purpose::Answer, copied_bytes(frame))?;
+        }
+        next
+    }
+
+    /// The next frame for a subscription. When no frame is ready, the reader's task wakes as soon as there is one.
+    pub(super) fn poll_frame(&self, id: ReaderId, cx: &Context<'_>) -> Poll<Next> {
         let poll = self.shard.poll(|core, node| core.poll_subscription(node, id));
         self.resume_histories();
         match poll {
             delivery::Poll::Frame(frame) => {
-                self.clients.account.check(Purpose::Answer, copied_bytes(&frame))?;
                 self.readers.note_sent(&self.shard.read(), id, &frame);
                 return Poll::Ready(Some(Ok(frame)));
             }

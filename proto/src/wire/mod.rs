@@ -15,6 +15,7 @@
 //! Source: <https://protobuf.dev/programming-guides/encoding/>.
 
 mod count;
+mod headers;
 mod message;
 mod push;
 mod reader;
@@ -23,6 +24,7 @@ mod stored;
 mod terms;
 
 pub use count::Shape;
+pub use headers::find_headers;
 pub use message::{Fields, Span};
 pub use push::{Entry, Push, Rejected, scan_push};
 pub use reader::{WireError, delimited_fields};

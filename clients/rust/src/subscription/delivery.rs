@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use broky_proto::id::{Epoch, Offset, VBucketId};
-use broky_proto::wire::{Fields, Span, Terms, delimited_fields};
+use broky_proto::wire::{Fields, Span, Terms, find_headers};
 use broky_proto::{REASON_HEADER, v1};
 use bytes::Bytes;
 use prost::Message as _;
@@ -15,11 +15,6 @@ use super::cursors::{Gap, Slot};
 use super::loss::Loss;
 use crate::message::UID_BYTES;
 use crate::sync::lock;
-
-/// The field of a message with its headers, and the two fields of each header.
-const HEADERS_FIELD: u32 = 6;
-const NAME_FIELD: u32 = 1;
-const VALUE_FIELD: u32 = 2;
 
 /// A message of a delivery: its range in the delivery's bytes, and its decoded fields.
 #[derive(Clone, Copy, Debug)]
@@ -181,17 +176,7 @@ impl<'a> MessageView<'a> {
 
     /// The values that [`MessageView::headers`] has for these names, without an allocation.
     pub(crate) fn find_headers<const N: usize>(&self, names: [&str; N]) -> [Option<&'a [u8]>; N] {
-        let mut values = [None; N];
-        for (_, header) in delimited_fields(self.message).filter(|(field, _)| *field == HEADERS_FIELD) {
-            // Protobuf omits an empty field, and lets the last of several win.
-            let part =
-                |wanted| delimited_fields(header).filter(|(field, _)| *field == wanted).last().unwrap_or_default().1;
-            let name = part(NAME_FIELD);
-            if let Some((_, value)) = names.iter().zip(&mut values).find(|(wanted, _)| wanted.as_bytes() == name) {
-                *value = Some(part(VALUE_FIELD));
-            }
-        }
-        values
+        find_headers(self.message, names)
     }
 
     /// The `retain` flag, as the producer gave it. With the flag, the message is the retained value of its key until

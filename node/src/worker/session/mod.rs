@@ -9,6 +9,7 @@
 //! | [`Session::subscribe`] | subscribe permissions, the size of requests, the time limits for the start |
 //! | [`Session::value`] | subscribe permissions, the size of the key, the time limit of a read |
 //! | [`Session::join`], [`Session::jobs`], [`Session::change`] | permissions for the patterns, the group and its dead letters, the bounds of the call's queues |
+//! | [`Session::await_reply`] | the room for the reply, the time limit for the start of the inbox |
 //! | [`Session::copies`] | subscribe permissions, the permissions for the group, the size of a page |
 //! | [`Session::mqtt`] | permissions for each packet, the user's rate limit, the bounds of the crate `mqtt` |
 //! | [`Session::arrival`] | the bounds of partly received requests; a gateway must report what it buffers |
@@ -31,6 +32,7 @@ mod mqtt;
 mod pace;
 mod push;
 mod read;
+mod reply;
 mod silent;
 mod single;
 mod subscribe;

@@ -39,7 +39,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// After reading this many requests in one poll, a stream yields to the worker's other tasks.
 const TURN_REQUESTS_MAX: usize = 64;
 /// Time that a subscription may wait until this node can serve it.
-const READY_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// At a cut-off node, a new subscription ends after so long without a frame. Heartbeats must be further apart.
 const CUT_OFF_QUIET: Duration = Duration::from_millis(500);
 
@@ -152,7 +152,7 @@ impl Session {
         let prefix = common_prefix(&open.patterns);
         let start = open.start.as_ref().and_then(|start| start.start.as_ref());
         let first_frames = matches!(start, Some(Start::Earliest(_) | Start::Latest(_))).then(Bulk::default);
-        let id = self.worker.open_subscription(self.connection, open, ends, agent)?;
+        let id = self.worker.open_subscription(Some(self.connection), open, ends, agent)?;
         Ok(Subscription {
             worker: self.worker.clone(),
             id,
@@ -334,6 +334,11 @@ impl<R> Drop for SubscribeCall<R> {
     }
 }
 
+/// Ends a subscription after [`READY_TIMEOUT`].
+pub(super) fn not_begun() -> Refusal {
+    Refusal::new(ErrorCode::NotReady, "this node does not have all requested messages at present")
+}
+
 fn violation(reason: &'static str) -> Refusal {
     Refusal::new(ErrorCode::ProtocolViolation, reason)
 }
@@ -365,8 +370,7 @@ impl Subscription {
             if self.worker.has_begun(self.id) {
                 self.deadline = None;
             } else if deadline.as_mut().poll(cx).is_ready() {
-                let reason = "this node does not have all requested messages at present";
-                return Poll::Ready(Some(Err(Refusal::new(ErrorCode::NotReady, reason))));
+                return Poll::Ready(Some(Err(not_begun())));
             }
         }
         let poll = || self.worker.poll_subscription(self.id, cx);
