@@ -1,7 +1,7 @@
 //! Admits the requests of a worker's clients, passes them to its core, and lets their calls wait for the outcomes.
 
 use std::future::poll_fn;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -37,6 +37,8 @@ pub(crate) struct Pushes {
     pub(super) small_traffic: SmallTraffic,
     pacer: Pacer,
     pub(super) timer: Timer,
+    /// The request for the ends of all vbuckets. Each list of values needs it, and a copy is far cheaper than a new one.
+    all_ends: OnceLock<(Bytes, Push)>,
 }
 
 impl Caller {
@@ -55,6 +57,7 @@ impl Pushes {
             small_traffic: config.in_transit.small_traffic.clone(),
             pacer: Pacer::new(config.in_transit.small_traffic.clone()),
             timer: Timer::default(),
+            all_ends: OnceLock::new(),
         }
     }
 
@@ -178,7 +181,10 @@ impl Worker {
 
     /// Asks the leaders of these vbuckets where the acknowledged messages end.
     pub(super) async fn ends(self: &Arc<Self>, vbuckets: &[VBucketId]) -> Result<Vec<(VBucketId, Offset)>, Refusal> {
-        let request = broky_proto::read::ends(self.shard.read().config().vbuckets, vbuckets);
+        let count = self.shard.read().config().vbuckets;
+        let build = || broky_proto::read::ends(count, vbuckets);
+        let is_all = count.iter().eq(vbuckets.iter().copied());
+        let request = if is_all { self.pushes.all_ends.get_or_init(build).clone() } else { build() };
         self.read(request).await?.into_ends()
     }
 
