@@ -11,6 +11,7 @@ at the leader of the first key. Each push is confirmed at once, unless with --si
 | burst     | 48 such publishers, each with its own connection and key                               |
 | forwarded | like `alone`, but the client reaches only a follower, which has the row `forwarder`    |
 | stock     | like `alone`, with the stock gRPC client of Go, retry keys and 1,000 keys (stock.py)   |
+| calls     | over HTTP at the first node: an enqueue, a take, a request and a list (calls.py)       |
 
 All processes but a stock client run under callgrind. It counts the instructions outside the kernel, the runs of the node workers' tasks, the calls of the
 allocator, the readings of clocks, and the system calls. In a node, it counts only the node threads. `ss` counts the TCP segments that
@@ -37,26 +38,32 @@ import sys
 import time
 from collections import Counter
 from dataclasses import dataclass
+from http.client import HTTPConnection
 from pathlib import Path
 from subprocess import DEVNULL
 
 from checks.bench import stock
 from checks.bench.brokers import SHAPE, Broker
+from checks.bench.calls import Calls
 from checks.bench.single import AT_LEADER, CONFIRM, clients
 from checks.script import need_binary, need_tool, plain_parser
 
 CALLGRIND = ("valgrind", "--tool=callgrind", "--quiet", "--collect-systime=yes", "--compress-strings=no", "--fair-sched=yes",
              "--instr-atstart=no", "--separate-threads=yes")
 SLOW_CLOCK = "slowclock.so"
-WORKS = {"alone": 1, "burst": 48, "forwarded": 1, "stock": 1}
+WORKS = {"alone": 1, "burst": 48, "forwarded": 1, "stock": 1, "calls": 1}
 KEY = "b"  # of a single publisher
 COLUMNS = ("instructions", "tasks", "allocations", "clock readings", "system calls", "segments")
-# The first four columns, for x86-64. Other processors omit the instructions.
+# The first columns, for x86-64. Other processors omit the instructions.
 RECORDED: dict[tuple[str, str, str], tuple[float, ...]] = {
     ("1x1", "alone", "nodes"): (17_500, 3, 3.1, 12.3),
     ("1x7", "alone", "nodes"): (25_700, 7, 6.1, 16.3),
     ("3x1", "alone", "leader"): (37_800, 8, 12.2, 30),
     ("3x1", "alone", "follower"): (12_800, 2, 6.2, 10),
+    ("1x1", "calls", "enqueue"): (162_000,),
+    ("1x1", "calls", "take"): (281_000,),
+    ("1x1", "calls", "request"): (128_000,),
+    ("1x1", "calls", "list"): (2_200_000,),
 }
 ALLOCATOR = re.compile(r"mi_((malloc|zalloc|realloc)(_aligned)?|w[mz]alloc_small)")
 TASK = re.compile(r"<broky_node::threads::tasks::Tasks>::run")
@@ -64,6 +71,8 @@ CLOCK = re.compile(r"(__)?clock_gettime")
 # A call in a profile: the library, the function, the number of calls, their instructions, and their system calls.
 CALL = re.compile(r"^(?:cob=(.*)\n)?(?:cf[il]=.*\n)?cfn=(.*)\ncalls=(\d+).*\n\S+ (\d+) ?(\d*)", re.MULTILINE)
 WARMUP_MESSAGES = 300
+WARMUP_CALLS = 20
+COUNTED_CALLS = 100
 PATIENCE_SECONDS = 180
 
 
@@ -75,6 +84,7 @@ class Probe:
     profile: Path
     is_node: bool
     segments: int = 0
+    dumps: int = 0
 
     def begin(self) -> None:
         self.segments = segments_of(self.pid)
@@ -84,11 +94,12 @@ class Probe:
         """The counts since `begin`."""
         segments = segments_of(self.pid) - self.segments
         self.tell("dump")
+        self.dumps += 1
         return sum((Counter(read_profile(path)) for path in self.files()), Counter(segments=segments))
 
     def files(self) -> list[Path]:
-        """The profiles of the counted threads."""
-        paths = sorted(self.profile.parent.glob(f"{self.profile.name}.1-*"))
+        """The latest profiles of the counted threads."""
+        paths = sorted(self.profile.parent.glob(f"{self.profile.name}.{self.dumps}-*"))
         return [path for path in paths if not self.is_node or TASK.search(path.read_text(errors="replace"))]
 
     def tell(self, *command: str) -> None:
@@ -115,7 +126,8 @@ def main() -> int:
     rises: list[str] = []
     for shape in options.shapes:
         for work in options.works:
-            for side, counts in measure(shape, work, options).items():
+            sides = measure_calls(shape, options) if work == "calls" else measure(shape, work, options)
+            for side, counts in sides.items():
                 cells = [f"{counts[name]:16,.{0 if name == 'instructions' else 1}f}" for name in COLUMNS]
                 print(f"{shape:7}{work:11}{side:11}{''.join(cells)}", flush=True)
                 recorded = dict(zip(COLUMNS, RECORDED.get((shape, work, side), ()), strict=False))
@@ -146,8 +158,8 @@ class SlowBroker(Broker):
         super().start(seconds)
 
 
-def measure(shape: str, work: str, options: argparse.Namespace) -> dict[str, dict[str, float]]:
-    """The counts of each side for one message."""
+def counted_broker(shape: str, work: str, options: argparse.Namespace) -> tuple[Broker, dict[str, Path], Path]:
+    """A broker that will start under callgrind, the profile of each node and of the client, and the file of the slow clock."""
     broker = SlowBroker(f"broky-{shape}", options)
     profiles = {name: broker.folder / f"{shape}-{work}-{name}" for name in (*(node.name for node in broker.nodes), "client")}
     clock = broker.folder / "clock"
@@ -158,6 +170,34 @@ def measure(shape: str, work: str, options: argparse.Namespace) -> dict[str, dic
         node.wrapper = callgrind(profiles[node.name], clock)
         if work == "forwarded":
             node.flags += ["--advertise", broker.free_address()]
+    return broker, profiles, clock
+
+
+def measure_calls(shape: str, options: argparse.Namespace) -> dict[str, dict[str, float]]:
+    """The counts of all nodes for one call of each kind."""
+    broker, profiles, clock = counted_broker(shape, "calls", options)
+    sides = {}
+    with broker:
+        calls = Calls(lambda: HTTPConnection(broker.nodes[0].address, timeout=PATIENCE_SECONDS))
+        slow_down(clock)
+        probes = [Probe(node.process.pid, profiles[node.name], is_node=True) for node in broker.nodes]
+        for probe in probes:
+            probe.tell("instrumentation", "on")
+        for name, call in calls.by_name().items():
+            for _ in range(WARMUP_CALLS):
+                call()
+            for probe in probes:
+                probe.begin()
+            for _ in range(COUNTED_CALLS):
+                call()
+            sides[name] = shares([probe.end() for probe in probes], COUNTED_CALLS)
+            keep_profiles(probes, options.profiles)
+    return sides
+
+
+def measure(shape: str, work: str, options: argparse.Namespace) -> dict[str, dict[str, float]]:
+    """The counts of each side for one message."""
+    broker, profiles, clock = counted_broker(shape, work, options)
     with broker:
         # A node gives its connections to its workers in turn. So the client must always meet the nodes in the same order.
         name = broker.nodes[0].report(f"/explain?key={KEY}")["leader"]
@@ -202,11 +242,7 @@ def measure(shape: str, work: str, options: argparse.Namespace) -> dict[str, dic
         total = sum(stored)
         assert total, "no message was pushed in the measured time"
         assert all(counts["tasks"] for counts in of_nodes), "a profile names no task: count with a program that has its symbols"
-        if options.profiles:
-            options.profiles.mkdir(parents=True, exist_ok=True)
-            for probe in (*probes, *client_probes):
-                for path in probe.files():
-                    shutil.copy(path, options.profiles)
+        keep_profiles([*probes, *client_probes], options.profiles)
     sides = {"nodes": shares(of_nodes, total)}
     followers = [counts for counts, messages in zip(of_nodes, stored, strict=True) if not messages]
     if followers and len(followers) == len(of_nodes) - 1:
@@ -216,6 +252,14 @@ def measure(shape: str, work: str, options: argparse.Namespace) -> dict[str, dic
         if followers:
             sides["follower"] = shares(followers, total * len(followers))
     return {**sides, "client": shares(of_client, total)} if of_client else sides
+
+
+def keep_profiles(probes: list[Probe], folder: Path | None) -> None:
+    if folder:
+        folder.mkdir(parents=True, exist_ok=True)
+        for probe in probes:
+            for path in probe.files():
+                shutil.copy(path, folder)
 
 
 def shares(processes: list[Counter[str]], divisor: float) -> dict[str, float]:

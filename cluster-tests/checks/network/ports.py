@@ -1,10 +1,10 @@
 """Jobs that pass a node that does not coordinate them must not use up its ports. Uses the network lab, and needs root.
 
-    scripts/check ports [--binary target/release/broky] [--jobs 100000] [plain] [tls] [lists]
+    scripts/check ports [--binary target/release/broky] [--jobs 100000] [plain] [tls] [calls]
 
 That node has 2,000 local ports, and each closed connection holds one for a minute. Loopback would hide that.
 Several clients enqueue, take and acknowledge over HTTP. Each job must arrive once, and the node must dial few connections.
-The part `lists` expects the same when a client lists values at one of five nodes.
+The part `calls` expects the same of single jobs, requests and lists at one of five nodes.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
+from checks.bench.calls import Calls, answer_of
 from checks.network.lab import Lab, ip
 from checks.network.parts import run
 from checks.script import new_parser
@@ -29,21 +30,13 @@ CALLERS = 16
 ROUND_JOBS = 10
 # Each worker needs a link to each shard of the other nodes for pushes and deliveries, and a few to the coordinator.
 DIALS_MAX = 100
-LISTING_NODES = 5
-LISTS = 200
-VALUES = 10
+CALLED_NODES = 5
+CALLS = 200
 
 
 def post(connection: HTTPConnection, path: str, body: bytes = b"") -> Any:
-    return ask(connection, "POST", f"/v1/groups/mail/{path}", body)
-
-
-def ask(connection: HTTPConnection, method: str, path: str, body: bytes | None = None) -> Any:
-    connection.request(method, path, body)
-    response = connection.getresponse()
-    answer = response.read()
-    assert response.status == 200, f"{path}: {response.status} {answer!r}"
-    return json.loads(answer)
+    connection.request("POST", f"/v1/groups/mail/{path}", body)
+    return json.loads(answer_of(connection))
 
 
 def dials(net: Lab, host: int) -> int:
@@ -90,21 +83,20 @@ def pass_jobs(args: Namespace, has_tls: bool) -> str:
         return f"{args.jobs} jobs in {seconds:.0f} s, with {dialled} new connections"
 
 
-def list_values(args: Namespace) -> str:
-    with Lab(args.binary, LISTING_NODES + 1) as net:
-        net.cluster(tuple(range(LISTING_NODES)))
-        connection = net.connect(LISTING_NODES, ip(0))
-        for number in range(VALUES):
-            ask(connection, "POST", f"/v1/push/config.{number}?retain=true", b"17")
-        before = dials(net, 0)
-        for _ in range(LISTS):
-            assert len(ask(connection, "GET", "/v1/values?pattern=config.*")) == VALUES
-        dialled = dials(net, 0) - before
-        assert dialled <= DIALS_MAX, f"n0 has dialled {dialled} connections"
-        return f"{LISTS} lists, with {dialled} new connections"
+def make_calls(args: Namespace) -> str:
+    with Lab(args.binary, CALLED_NODES + 1) as net:
+        net.cluster(tuple(range(CALLED_NODES)))
+        dialled = {}
+        for name, call in Calls(partial(net.connect, CALLED_NODES, ip(0))).by_name().items():
+            before = dials(net, 0)
+            for _ in range(CALLS):
+                call()
+            dialled[name] = dials(net, 0) - before
+        assert max(dialled.values()) <= DIALS_MAX, f"n0 has dialled these connections: {dialled}"
+        return f"{CALLS} calls of each kind, with these new connections: {dialled}"
 
 
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--jobs", type=int, default=100_000)
-    run(parser, {"plain": partial(pass_jobs, has_tls=False), "tls": partial(pass_jobs, has_tls=True), "lists": list_values})
+    run(parser, {"plain": partial(pass_jobs, has_tls=False), "tls": partial(pass_jobs, has_tls=True), "calls": make_calls})
