@@ -204,7 +204,9 @@ impl Permission {
 /// The text names the first missing right.
 pub fn check_rights(rights: &Rights, patterns: &[Bytes], dead_letter_key: &str) -> Result<(), String> {
     let (subscribe, push) = (Permission::of_texts(&rights.subscribe)?, Permission::of_texts(&rights.push)?);
-    if let Some(pattern) = patterns.iter().find(|pattern| !subscribe.allows_pattern(pattern)) {
+    if !subscribe.is_all()
+        && let Some(pattern) = patterns.iter().find(|pattern| !subscribe.allows_pattern(pattern))
+    {
         return Err(may_not_subscribe("this user", pattern));
     }
     if !dead_letter_key.is_empty() && !push.allows_push(dead_letter_key.as_bytes()) {

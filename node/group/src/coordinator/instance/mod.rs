@@ -28,6 +28,9 @@ use crate::coordinator::requests::{Asked, ChangeKind, check_group_access};
 use crate::group::EndedJobs;
 use crate::record::BacklogRecord;
 
+/// Each call checks its rights for all patterns of its group. After so many checks, further calls wait for the next turn.
+const TURN_PATTERNS_MAX: usize = 4_096;
+
 pub(crate) struct Instance {
     pub(crate) site: Site,
     pub(crate) state: InstanceState,
@@ -266,7 +269,11 @@ fn run(
         running.refresh(cx);
     }
     let mut is_new = std::mem::take(&mut running.is_new);
-    for Waiting { call, since, mut asked, mut currency } in std::mem::take(waiting) {
+    let mut checked_patterns = 0;
+    let mut calls = std::mem::take(waiting).into_iter();
+    while checked_patterns < TURN_PATTERNS_MAX
+        && let Some(Waiting { call, since, mut asked, mut currency }) = calls.next()
+    {
         if running.awaits_gates(&asked) {
             running.is_new |= std::mem::take(&mut is_new);
             if cx.now().since(since) < START_TIMEOUT {
@@ -294,6 +301,7 @@ fn run(
             waiting.push(Waiting { call, since, asked, currency });
             continue;
         };
+        checked_patterns += running.group.options().patterns().len();
         let served = allowed.and_then(|()| match asked {
             Asked::Join(joining) => member::join(cx, &mut running.group, &mut running.seats, call, joining),
             Asked::Change(change) if change.kind == ChangeKind::Delete => {
@@ -309,7 +317,9 @@ fn run(
         });
         cx.out.extend(served.err().map(|refusal| Action::End(call, Some(refusal))));
     }
+    let rest = (calls.len() > 0).then(|| cx.now());
+    waiting.extend(calls);
     let next = running.turn(cx);
     let change = changes.turn(cx, running);
-    change.into_iter().chain((!waiting.is_empty()).then(|| cx.next_poll())).fold(next, Timestamp::min)
+    change.into_iter().chain(rest).chain((!waiting.is_empty()).then(|| cx.next_poll())).fold(next, Timestamp::min)
 }

@@ -113,13 +113,16 @@ fn interest(
 /// ever. Also rejects the keys under which groups store their state ([`GROUP_RECORDS`]).
 fn check_dead_letter_key(cx: &Context<'_>, key: &str, patterns: &[Bytes]) -> Result<(), Refusal> {
     let group = &cx.site.name;
+    if key.is_empty() {
+        return Ok(());
+    }
     if key.starts_with(GROUP_RECORDS) {
         let reason =
             format!("group option `dead_letter_key` cannot begin with {GROUP_RECORDS:?}: these keys are reserved");
         return Err(refusal(ErrorCode::Malformed, group, reason));
     }
     let matches = |pattern: &&Bytes| cx.host.patterns().matches(pattern, key.as_bytes());
-    match patterns.iter().find(matches).filter(|_| !key.is_empty()) {
+    match patterns.iter().find(matches) {
         None => Ok(()),
         Some(pattern) => {
             let text = String::from_utf8_lossy(pattern);
