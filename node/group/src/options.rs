@@ -557,6 +557,10 @@ impl Stated {
     pub fn has_patterns(&self) -> bool {
         !self.patterns.is_empty()
     }
+
+    pub(crate) fn patterns(&self) -> &[Bytes] {
+        &self.patterns
+    }
 }
 
 impl From<Options> for Stated {

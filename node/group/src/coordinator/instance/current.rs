@@ -110,9 +110,8 @@ fn can_miss_jobs(jobs: &JobsAsked, group: &Group) -> bool {
 }
 
 fn has_new_patterns(change: &Change, group: &Group) -> bool {
-    let before = group.options();
-    change.kind == ChangeKind::Update
-        && before.with(&change.stated).is_ok_and(|after| after.patterns() != before.patterns())
+    let stated = &change.stated;
+    change.kind == ChangeKind::Update && stated.has_patterns() && stated.patterns() != group.options().patterns()
 }
 
 /// The vbuckets that can hold jobs of a task, and the vbucket with the group's records. An update has no task, and needs all.

@@ -301,7 +301,7 @@ fn run(
             waiting.push(Waiting { call, since, asked, currency });
             continue;
         };
-        checked_patterns += running.group.options().patterns().len();
+        checked_patterns += patterns_to_check(&asked, running);
         let served = allowed.and_then(|()| match asked {
             Asked::Join(joining) => member::join(cx, &mut running.group, &mut running.seats, call, joining),
             Asked::Change(change) if change.kind == ChangeKind::Delete => {
@@ -322,4 +322,13 @@ fn run(
     let next = running.turn(cx);
     let change = changes.turn(cx, running);
     change.into_iter().chain(rest).chain((!waiting.is_empty()).then(|| cx.next_poll())).fold(next, Timestamp::min)
+}
+
+fn patterns_to_check(asked: &Asked, running: &Running) -> usize {
+    let options = running.group.options();
+    let stated = match asked {
+        Asked::Change(change) => change.stated.patterns().len(),
+        Asked::Join(_) | Asked::Jobs(_) => 0,
+    };
+    options.patterns().len() + options.earlier_patterns.len() + stated
 }
