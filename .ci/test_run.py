@@ -119,7 +119,7 @@ class Table(unittest.TestCase):
         named = re.findall(r"^ +stages: (\w.*(?:\n {14}.*)*)", (ROOT / ".github/workflows/ci.yml").read_text(), re.MULTILINE)
         gate = [name for name, each in STAGES.items() if "gate" in each.levels]
         long = ["advisories", "platforms", "interface", "fuzz", "models", "packages", "tests-grpc", "chaos-more", "chaos-containers",
-                "clients-all", "workers-all", "customers", "bench-modes", "openapi", "alerts"]
+                "clients-all", "workers-all", "customers", "bench-modes", "openapi", "alerts", "cgroups-2"]
         self.assertCountEqual(" ".join(named).split(), [*gate, *long])
 
 
