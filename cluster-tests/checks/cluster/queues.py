@@ -149,7 +149,8 @@ def check_reject(cluster: Queues) -> str:
     padding, runs = 32_000, list[int]()
     jobs = 10 * MEMORY_MIB * MIB // padding + 1
     cluster.create("--when-full", "reject")
-    worker = Worker(cluster, runs, seconds=0.0004)
+    # On a busy host, a quick worker could keep up with the producer. So it is slow until the backlog has been full.
+    worker = Worker(cluster, runs, seconds=0.01)
     producer = threading.Thread(target=cluster.push_jobs, args=(range(jobs), padding), daemon=True)
     producer.start()
     used, has_rejected, deadline = 0.0, False, time.monotonic() + 600
@@ -157,6 +158,8 @@ def check_reject(cluster: Queues) -> str:
         assert time.monotonic() < deadline, f"the producer has not finished; {len(runs)} of {jobs} jobs ran"
         used = max(used, *cluster.total("broky_memory_used_bytes"))
         has_rejected |= bool(cluster.group(GROUP).get("is_rejecting"))
+        if has_rejected:
+            worker.seconds = 0.0004
         producer.join(0.5)
     cluster.wait_for_group(GROUP, "all jobs are done", acked_messages=jobs, lost_messages=0, backlog_messages=0)
     assert sorted(runs) == list(range(jobs)), f"{len(runs)} runs of {len(set(runs))} jobs, not of {jobs}"
