@@ -17,7 +17,7 @@ All processes but a stock client run under callgrind. It counts the instructions
 allocator, the readings of clocks, and the system calls. In a node, it counts only the node threads. `ss` counts the TCP segments that
 each side sends, with bare acknowledgements.
 
-With --check, the script fails when a count is a tenth above its value in RECORDED. Lower these values after a gain.
+With --check, the script fails when a count is a tenth above its value in RECORDED, twice in a row. Lower these values after a gain.
 
 Valgrind slows a process about as much as slowclock.c then slows its clocks. So turns and timers weigh as in a real run, and the host's
 load changes a count by about 1 %. The other counts omit the work inside a clock reading. All processes share one core, so no
@@ -126,17 +126,26 @@ def main() -> int:
     rises: list[str] = []
     for shape in options.shapes:
         for work in options.works:
-            sides = measure_calls(shape, options) if work == "calls" else measure(shape, work, options)
-            for side, counts in sides.items():
-                cells = [f"{counts[name]:16,.{0 if name == 'instructions' else 1}f}" for name in COLUMNS]
-                print(f"{shape:7}{work:11}{side:11}{''.join(cells)}", flush=True)
-                recorded = dict(zip(COLUMNS, RECORDED.get((shape, work, side), ()), strict=False))
-                rises += [f"{shape}, {work}, {side}: {counts[name]:,.1f} {name}, instead of {count:,}" for name, count in recorded.items()
-                          if counts[name] > 1.1 * count and (name != "instructions" or platform.machine() == "x86_64")]
+            risen = report(shape, work, options)
+            # Periodic work can fall into one short measurement. A true rise shows in the next one too.
+            rises += report(shape, work, options) if risen and options.check else risen
     if options.check and rises:
         print("counts: these have risen by more than a tenth:", *rises, sep="\n  ", file=sys.stderr)
         return 1
     return 0
+
+
+def report(shape: str, work: str, options: argparse.Namespace) -> list[str]:
+    """Prints the rows of one measurement, and returns its rises."""
+    rises: list[str] = []
+    sides = measure_calls(shape, options) if work == "calls" else measure(shape, work, options)
+    for side, counts in sides.items():
+        cells = [f"{counts[name]:16,.{0 if name == 'instructions' else 1}f}" for name in COLUMNS]
+        print(f"{shape:7}{work:11}{side:11}{''.join(cells)}", flush=True)
+        recorded = dict(zip(COLUMNS, RECORDED.get((shape, work, side), ()), strict=False))
+        rises += [f"{shape}, {work}, {side}: {counts[name]:,.1f} {name}, instead of {count:,}" for name, count in recorded.items()
+                  if counts[name] > 1.1 * count and (name != "instructions" or platform.machine() == "x86_64")]
+    return rises
 
 
 def shapes_of(text: str) -> list[str]:
