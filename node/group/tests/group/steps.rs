@@ -1,5 +1,6 @@
 //! A whole coordinator with small steps: callers see the same results as with one large step.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -40,6 +41,8 @@ struct Node {
     is_crowded: bool,
     /// The memory of all groups, as the node counts it.
     used_bytes: usize,
+    /// The number of patterns for which rights were checked.
+    checked_patterns: Cell<usize>,
 }
 
 /// Commits each push at once.
@@ -308,6 +311,24 @@ fn member_without_rights_joins_only_with_the_present_patterns() {
     assert_eq!(driver.join_without_rights(&["q"]), Err(ErrorCode::GroupMismatch));
 }
 
+#[test]
+fn crowd_of_calls_for_a_group_with_many_patterns_takes_many_steps() {
+    let mut driver = Driver::with_jobs(Message::default());
+    let patterns = (0..1_024).map(|number| format!("a.{number}").into()).collect();
+    let first = driver.change("wide", GroupAction::Create, patterns);
+    driver.answer(first).unwrap();
+
+    let calls = [(); 28].map(|()| driver.change("wide", GroupAction::Create, Vec::new()));
+    driver.node.checked_patterns.set(0);
+    driver.step();
+    assert_eq!(driver.node.checked_patterns.get(), 4 * 1_024);
+    driver.run();
+    driver.pass(SECOND);
+    for call in calls {
+        driver.answer(call).unwrap();
+    }
+}
+
 impl Driver {
     fn join_without_rights(&mut self, patterns: &[&'static str]) -> Result<(), ErrorCode> {
         let patterns = patterns.iter().copied().map(Bytes::from).collect();
@@ -318,10 +339,14 @@ impl Driver {
     }
 
     fn update_patterns(&mut self, pattern: &'static str) -> CallId {
+        self.change("q", GroupAction::Update, vec![pattern.into()])
+    }
+
+    fn change(&mut self, group: &str, action: GroupAction, patterns: Vec<Bytes>) -> CallId {
         let change = GroupChange {
-            group: "q".to_owned(),
-            action: GroupAction::Update.into(),
-            patterns: vec![pattern.into()],
+            group: group.to_owned(),
+            action: action.into(),
+            patterns,
             rights: Some(Rights::default()),
             ..GroupChange::default()
         };
@@ -516,7 +541,8 @@ impl Patterns for Node {
     fn may_match_below(&self, _: &[u8], _: &[u8]) -> bool {
         false
     }
-    fn check_rights(&self, _: &Rights, _: &[Bytes], _: &str) -> Result<(), String> {
+    fn check_rights(&self, _: &Rights, patterns: &[Bytes], _: &str) -> Result<(), String> {
+        self.checked_patterns.update(|checked| checked + patterns.len());
         Ok(())
     }
 }

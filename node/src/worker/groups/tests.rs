@@ -119,36 +119,6 @@ async fn first_join_waits_until_each_living_node_has_the_gate() {
 }
 
 #[tokio::test]
-async fn crowd_of_calls_for_a_group_with_many_patterns_lets_other_tasks_run() {
-    with_driver(async |_, driver| {
-        let patterns = (0..1_024).map(|number| format!("a.{number}").into()).collect();
-        let _member = Member::join(&driver, v1::Join { patterns, ..join() }).await.unwrap();
-        let rounds = std::cell::Cell::new(0);
-        let counting = async {
-            loop {
-                tokio::task::yield_now().await;
-                rounds.set(rounds.get() + 1);
-            }
-        };
-        let create = async || {
-            let (call, requests, responses) = driver.new_call();
-            driver.clone().serve(call);
-            let mut caller = Member { requests, responses };
-            let action = v1::GroupAction::Create.into();
-            caller.send(Request::Change(v1::GroupChange { group: "g".into(), action, ..Default::default() })).await;
-            caller.next().await.unwrap().unwrap();
-            rounds.get()
-        };
-        let answered_in = tokio::select! {
-            () = counting => unreachable!(),
-            rounds = futures_util::future::join_all((0..28).map(|_| create())) => BTreeSet::from_iter(rounds),
-        };
-        assert!(answered_in.len() > 3, "{answered_in:?}");
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn seeks_beyond_a_few_at_once_are_refused_and_can_be_repeated() {
     with_driver(async |_, driver| {
         let _member = Member::join(&driver, join()).await.unwrap();
