@@ -8,7 +8,7 @@
 //!
 //! Two more indexes find values without a scan: by key_partition and key in each vbucket, and by key in all vbuckets.
 //! The latter spans the shard, because a key with a key_partition can be in any vbucket. Neither order depends on the offset,
-//! so a replacement needs one search in each.
+//! so a replacement changes neither: it finds the [slot](slots) of its name in a [hash table](names), and takes it.
 //!
 //! Expired values are freed when new values arrive, and when the caller asks for it ([`Retained::expire`]). A value with
 //! `announce_expiry` stays until its leader removes it, so that a new leader knows which announcements are missing.
@@ -19,6 +19,11 @@
 
 mod compact;
 mod evictable;
+mod log;
+mod names;
+mod slots;
+mod sorted;
+mod take;
 #[cfg(test)]
 mod tests;
 mod value;
@@ -30,46 +35,30 @@ use std::sync::Arc;
 use broky_proto::id::{Epoch, Offset, VBucketCount, VBucketId};
 use broky_proto::system::group_of_record;
 use broky_proto::vbucket_map::VBucketMap;
-use broky_proto::wire::{Fields, Stored, TS_CLUSTER_LEN, Terms, stored_len, stored_len_max, stored_messages};
+use broky_proto::wire::{Fields, Stored, TS_CLUSTER_LEN, Terms, stored_len, stored_len_max};
 use bytes::Bytes;
 
 use self::compact::Compaction;
 pub use self::evictable::{Evictable, Pool, Rank};
+use self::log::{LogValues, Table};
+pub use self::take::Taken;
 pub(crate) use self::value::{KeyPlace, Location, Value};
-use self::value::{Keyed, LogNumber, Named};
+use self::value::{LogNumber, Name};
 use crate::interest::effective_partition;
 use crate::matching::scan_stored;
 use crate::quota::Quota;
 use crate::records::is_record;
 use crate::tally::Tally;
 
-/// Memory of a retained value in addition to its message: its [`Value`] (64 bytes), the header of its allocation
-/// (32), and three entries in B-trees whose nodes are about half full (120).
+/// Memory of a retained value in addition to its message: its slot (64 bytes), the header of a shared allocation (32), and
+/// its entries in four indexes.
 const VALUE_OVERHEAD_BYTES: usize = 240;
 /// The same for an evictable value, which has one more entry.
 const EVICTABLE_OVERHEAD_BYTES: usize = VALUE_OVERHEAD_BYTES + 64;
-/// One step frees this many values. Each leaves up to four B-trees.
+/// One step frees this many values. Each leaves up to six indexes.
 const FREED_PER_STEP: usize = 32;
 /// A new value with a time to live frees this many expired ones, so that expiry keeps up with any load.
 const FREED_PER_VALUE: usize = 2;
-
-/// The values of one vbucket.
-#[derive(Debug)]
-struct Values {
-    log: LogNumber,
-    by_offset: BTreeMap<Offset, Arc<Value>>,
-    by_identity: BTreeSet<Named>,
-    /// See [`Retained::kept_bytes`].
-    kept_bytes: usize,
-}
-
-/// The result of [`Retained::index`].
-enum Indexed {
-    Added,
-    Replaced(Arc<Value>),
-    /// The key has a newer value, and nothing has changed.
-    Outdated,
-}
 
 /// A summary of the values of one vbucket.
 #[derive(Clone, Copy, Default, Debug)]
@@ -89,13 +78,13 @@ pub(crate) struct KeyRange {
 /// The retained values of all vbuckets.
 #[derive(Debug)]
 pub struct Retained {
-    vbuckets: VBucketMap<Option<Box<Values>>>,
+    vbuckets: VBucketMap<Option<Box<LogValues>>>,
     /// Kept apart from `vbuckets`, so that a reader can check all vbuckets without a cache miss for each.
     extents: VBucketMap<Extent>,
     /// The values of discarded logs. No list is empty.
-    dropped: BTreeMap<VBucketId, Vec<Values>>,
+    dropped: BTreeMap<VBucketId, Vec<LogValues>>,
     latest_log: LogNumber,
-    by_key: BTreeSet<Keyed>,
+    table: Table,
     /// The values with a time to live, ordered by their expiry on the cluster clock.
     by_expiry: BTreeSet<(i64, VBucketId, Offset)>,
     /// Takes the place of `by_expiry` for the values with `announce_expiry`.
@@ -116,7 +105,7 @@ impl Retained {
             extents: VBucketMap::new(vbuckets, |_| Extent::default()),
             dropped: BTreeMap::new(),
             latest_log: LogNumber::default(),
-            by_key: BTreeSet::new(),
+            table: Table::default(),
             by_expiry: BTreeSet::new(),
             announced: BTreeSet::new(),
             cluster_ns: i64::MIN,
@@ -126,63 +115,17 @@ impl Retained {
         }
     }
 
-    /// Sets the retained value of a key. `stored` is a committed message that has the `retain` flag, including its
-    /// protobuf tag and length. An empty payload removes the value. Ignores the message when a newer value is known.
-    pub fn take(&mut self, vbucket: VBucketId, stored: &Bytes) {
-        let Some(Ok((span, message))) = stored_messages(stored).next() else { return };
-        let Ok(fields) = Fields::scan(message) else { return };
-        let value = Value::new(stored.clone(), span, &fields);
-        let location = Location { vbucket, offset: Offset(fields.offset) };
-        if fields.payload.len == 0 {
-            match self.values_mut(vbucket).by_identity.get(&value).map(|known| known.offset) {
-                Some(known) if known >= location.offset => return,
-                Some(known) => self.remove(vbucket, known),
-                None => {}
-            }
-        } else {
-            self.free_dropped_at(vbucket, location.offset);
-            match self.index(location, Arc::new(value)) {
-                Indexed::Outdated => return,
-                Indexed::Added => {}
-                Indexed::Replaced(old) => self.values_mut(vbucket).kept_bytes -= self.uncount(vbucket, &old),
-            }
-            self.count(vbucket, stored, message, &fields);
-        }
-        if fields.ttl_ms > 0 {
-            self.expire_up_to(self.cluster_ns, FREED_PER_VALUE);
-        }
-    }
-
-    /// Puts a value into the three indexes, unless its key has a newer one. It takes the entries of the value that it replaces.
-    fn index(&mut self, location: Location, value: Arc<Value>) -> Indexed {
-        let Location { vbucket, offset } = location;
-        let values = self.values_mut(vbucket);
-        let mut old = values.by_identity.replace(Named { value: Arc::clone(&value), offset });
-        if let Some(newer) = old.take_if(|old| old.offset >= offset) {
-            values.by_identity.replace(newer);
-            return Indexed::Outdated;
-        }
-        if let Some(old) = &old {
-            values.by_offset.remove(&old.offset);
-        }
-        values.by_offset.insert(offset, Arc::clone(&value));
-        let log = values.log;
-        self.by_key.replace(Keyed::new(value, log, location));
-        let extent = self.extents.at_mut(vbucket);
-        extent.values += usize::from(old.is_none());
-        extent.end = extent.end.max(Offset(offset.0.saturating_add(1)));
-        old.map_or(Indexed::Added, |old| Indexed::Replaced(old.value))
-    }
-
     /// Adds a new value to the sums, and to the indexes of expiry and eviction.
     fn count(&mut self, vbucket: VBucketId, stored: &[u8], message: &[u8], fields: &Fields) {
+        let extent = self.extents.at_mut(vbucket);
+        extent.end = extent.end.max(Offset(fields.offset.saturating_add(1)));
         let key = fields.key.of(message);
         self.evictable.note_write(key, Self::memory_of(stored));
         if is_evictable(message, fields) {
             self.evictable.insert(key, rank_of(vbucket, fields), stored.len() + EVICTABLE_OVERHEAD_BYTES);
         } else {
             self.tally.add(message, fields, Self::memory_of(stored));
-            self.values_mut(vbucket).kept_bytes += Self::memory_of(stored);
+            self.values_mut(vbucket).0.kept_bytes += Self::memory_of(stored);
         }
         if let Some(at) = fields.expires_at() {
             let is_announced = Terms::of(message, fields).announce_expiry;
@@ -227,12 +170,7 @@ impl Retained {
     /// The fields of the value that has the key and the key_partition of a message.
     #[must_use]
     pub fn present(&self, vbucket: VBucketId, message: &[u8], fields: &Fields) -> Option<Fields> {
-        Some(
-            scan_stored(
-                self.find(vbucket, &Value::probe(effective_partition(message, fields), fields.key.of(message)))?,
-            )?
-            .1,
-        )
+        Some(scan_stored(self.find(vbucket, name_of(message, fields))?)?.1)
     }
 
     /// The additional memory that the value of a pushed message would need, in bytes. It is zero when the message
@@ -242,7 +180,7 @@ impl Retained {
     pub fn growth(&self, vbucket: VBucketId, message: &[u8], fields: &Fields) -> usize {
         let terms = Terms::of(message, fields);
         let ts_cluster = (fields.ttl_ms > 0 || terms.is_scheduled()).then_some(0);
-        let old = self.find(vbucket, &Value::probe(effective_partition(message, fields), fields.key.of(message)));
+        let old = self.find(vbucket, name_of(message, fields));
         let scanned = old.and_then(|old| scan_stored(old)).filter(|(message, fields)| !is_evictable(message, fields));
         let Some((old, (old_message, old_fields))) = old.zip(scanned) else {
             return stored_len_max(message.len() + ts_cluster.map_or(0, |_| TS_CLUSTER_LEN)) + VALUE_OVERHEAD_BYTES;
@@ -283,22 +221,19 @@ impl Retained {
 
     fn free_dropped_at(&mut self, vbucket: VBucketId, offset: Offset) {
         let Some(logs) = self.dropped.get_mut(&vbucket) else { return };
-        let Some(entry) = logs.iter_mut().find_map(|values| values.remove(Location { vbucket, offset })) else {
-            return;
-        };
+        let Some(value) = logs.iter_mut().find_map(|values| values.remove(&mut self.table, offset)) else { return };
         logs.retain(|values| !values.by_offset.is_empty());
         if logs.is_empty() {
             self.dropped.remove(&vbucket);
         }
-        self.by_key.remove(&entry);
-        self.uncount(vbucket, &entry.value);
+        self.uncount(vbucket, &value);
     }
 
     fn remove(&mut self, vbucket: VBucketId, offset: Offset) {
-        if let Some(entry) = self.values_mut(vbucket).remove(Location { vbucket, offset }) {
-            self.by_key.remove(&entry);
+        let (values, table) = self.values_mut(vbucket);
+        if let Some(value) = values.remove(table, offset) {
             self.extents.at_mut(vbucket).values -= 1;
-            self.values_mut(vbucket).kept_bytes -= self.uncount(vbucket, &entry.value);
+            self.values_mut(vbucket).0.kept_bytes -= self.uncount(vbucket, &value);
         }
     }
 
@@ -327,11 +262,9 @@ impl Retained {
         kept_bytes
     }
 
-    fn values_mut(&mut self, vbucket: VBucketId) -> &mut Values {
-        self.vbuckets.at_mut(vbucket).get_or_insert_with(|| {
-            let log = self.latest_log.advance();
-            Box::new(Values { log, by_offset: BTreeMap::new(), by_identity: BTreeSet::new(), kept_bytes: 0 })
-        })
+    fn values_mut(&mut self, vbucket: VBucketId) -> (&mut LogValues, &mut Table) {
+        let values = self.vbuckets.at_mut(vbucket);
+        (values.get_or_insert_with(|| Box::new(LogValues::new(self.latest_log.advance()))), &mut self.table)
     }
 
     /// The memory of a stored value with its entries in the tables. An evictable value needs a little more.
@@ -347,7 +280,9 @@ impl Retained {
 
     pub(crate) fn values_from(&self, vbucket: VBucketId, from: Offset) -> impl Iterator<Item = (Offset, &Value)> {
         let values = self.vbuckets.at(vbucket).as_deref().into_iter();
-        values.flat_map(move |values| values.by_offset.range(from..)).map(|(offset, value)| (*offset, &**value))
+        values
+            .flat_map(move |values| values.by_offset.range(from..))
+            .map(|(offset, id)| (*offset, self.table.slots.at(*id)))
     }
 
     /// The values of a vbucket whose key_partition begins with `prefix`. Each item has the key_partition, the key, and
@@ -358,7 +293,7 @@ impl Retained {
         prefix: &'a [u8],
     ) -> impl Iterator<Item = (&'a [u8], &'a [u8], &'a Bytes)> {
         self.vbuckets.at(vbucket).as_deref().into_iter().flat_map(move |values| {
-            let values = values.by_identity.range(Value::probe(prefix, &[])..).map(|entry| &entry.value);
+            let values = values.from_name(&self.table, (prefix, &[]));
             let found = values.take_while(|value| value.key_partition().starts_with(prefix));
             found.map(|value| (value.key_partition(), value.key(), &value.stored))
         })
@@ -367,11 +302,12 @@ impl Retained {
     /// The value of a key, with its protobuf tag and length.
     #[must_use]
     pub fn get(&self, vbucket: VBucketId, key_partition: Bytes, key: Bytes) -> Option<&Bytes> {
-        self.find(vbucket, &Value::probe(&key_partition, &key))
+        self.find(vbucket, (&key_partition, &key))
     }
 
-    fn find(&self, vbucket: VBucketId, probe: &Value) -> Option<&Bytes> {
-        Some(&self.vbuckets.at(vbucket).as_deref()?.by_identity.get(probe)?.value.stored)
+    fn find(&self, vbucket: VBucketId, name: Name<'_>) -> Option<&Bytes> {
+        let id = self.vbuckets.at(vbucket).as_deref()?.find(&self.table, name)?;
+        Some(&self.table.slots.at(id).stored)
     }
 
     /// Whether any value has a time to live.
@@ -387,7 +323,7 @@ impl Retained {
 
     pub(crate) fn at(&self, location: Location) -> Option<&Value> {
         let values = self.vbuckets.at(location.vbucket).as_deref()?;
-        values.by_offset.get(&location.offset).map(Arc::as_ref)
+        values.by_offset.get(&location.offset).map(|id| self.table.slots.at(*id))
     }
 
     pub(crate) fn extents(&self) -> &VBucketMap<Extent> {
@@ -397,27 +333,31 @@ impl Retained {
     /// The places and locations of the values in a range of keys, ascending. Each place comes as a function, because
     /// loading a key costs a cache miss.
     pub(crate) fn by_key(&self, keys: &KeyRange) -> impl Iterator<Item = (impl FnOnce() -> KeyPlace, Location)> {
-        let first = Bound::Included(Keyed::probe(&keys.first));
-        let end =
-            keys.end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(Keyed::probe(&KeyPlace::before(end))));
-        self.by_key.range((first, end)).map(|entry| (|| entry.place(), entry.location()))
+        let Table { slots, by_key, .. } = &self.table;
+        let after_last = keys.end.as_deref().and_then(|end| by_key.from(|id| slots.at(id).key() < end).next());
+        let ids = by_key.from(|id| slots.at(id).key_rank() < keys.first.rank());
+        let values = ids.take_while(move |id| Some(*id) != after_last).map(|id| slots.at(id));
+        values.map(|value| (|| value.place(), value.location()))
     }
 
     /// Like [`Retained::by_key`], for the values of one key_partition.
-    pub(crate) fn in_partition(
-        &self,
+    pub(crate) fn in_partition<'a>(
+        &'a self,
         vbucket: VBucketId,
-        key_partition: &[u8],
-        keys: &KeyRange,
+        key_partition: &'a [u8],
+        keys: &'a KeyRange,
     ) -> impl Iterator<Item = (impl FnOnce() -> KeyPlace, Location)> {
-        let first = Value::probe(key_partition, keys.first.key());
-        let end = match &keys.end {
-            Some(end) => Value::probe(key_partition, end),
-            None => Value::probe(&[key_partition, &[0]].concat(), &[]),
-        };
-        let entries = self.vbuckets.at(vbucket).as_deref().map(|values| values.by_identity.range(first..end));
-        let entries = entries.unwrap_or_default();
-        entries.map(move |entry| (|| KeyPlace::before(entry.value.key()), Location { vbucket, offset: entry.offset }))
+        self.vbuckets.at(vbucket).as_deref().into_iter().flat_map(move |values| {
+            let from = |name| values.from_name(&self.table, name);
+            let after_last = match &keys.end {
+                Some(end) => from((key_partition, end)).next().map(Value::location),
+                None => {
+                    values.from_name(&self.table, (&[key_partition, &[0]].concat(), &[])).next().map(Value::location)
+                }
+            };
+            let found = from((key_partition, keys.first.key())).take_while(move |it| Some(it.location()) != after_last);
+            found.map(|value| (|| KeyPlace::before(value.key()), value.location()))
+        })
     }
 
     /// The memory that all retained values use, including the records of groups, in bytes.
@@ -514,10 +454,8 @@ impl Retained {
 
     /// Replaces the limits of users. Takes O(values) when a quota is added or removed.
     pub fn set_quotas(&mut self, quotas: Vec<Arc<Quota>>) {
-        let current = self.vbuckets.values().filter_map(Option::as_deref);
-        let stored = current.chain(self.dropped.values().flatten()).flat_map(|values| values.by_offset.values());
         let (shares, quotas): (Vec<_>, _) = quotas.into_iter().partition(|quota| quota.is_share());
-        let values = stored.map(|value| &value.stored).filter_map(|stored| {
+        let values = self.table.slots.values().map(|value| &value.stored).filter_map(|stored| {
             let (message, fields) = scan_stored(stored)
                 .filter(|(message, fields)| !is_record(message, fields) && !is_evictable(message, fields))?;
             Some((fields.key.of(message), stored.len() + VALUE_OVERHEAD_BYTES))
@@ -532,7 +470,8 @@ impl Retained {
     fn set_shares(&mut self, shares: Vec<Arc<Quota>>) {
         let mut evictable = Evictable::new(&shares);
         let mut tally = self.tally.successor(shares);
-        for (value, location) in self.by_key.iter().map(|entry| (&entry.value, entry.location())) {
+        for value in self.table.slots.values() {
+            let location = value.location();
             let Some((message, fields)) = scan_stored(&value.stored) else {
                 unreachable!("`take` kept a value of vbucket {} that it could not scan", location.vbucket)
             };
@@ -553,13 +492,8 @@ impl Retained {
     }
 }
 
-impl Values {
-    /// Returns the value's entry in the index by key, which the caller must remove.
-    fn remove(&mut self, location: Location) -> Option<Keyed> {
-        let value = self.by_offset.remove(&location.offset)?;
-        self.by_identity.remove(&*value);
-        Some(Keyed::new(value, self.log, location))
-    }
+fn name_of<'a>(message: &'a [u8], fields: &Fields) -> Name<'a> {
+    (effective_partition(message, fields), fields.key.of(message))
 }
 
 /// Whether the value of a message may give way. A record never does.

@@ -5,13 +5,10 @@
 //!
 //! **Invariant:** a pass begins only after values of half its size were freed. So its cost follows that of the writes.
 
-use std::sync::Arc;
-
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::system::group_of_jobs;
 use bytes::Bytes;
 
-use super::value::{Keyed, Named};
 use super::{FREED_PER_STEP, Location, Retained};
 
 /// Fewer freed bytes are not worth a pass.
@@ -68,23 +65,25 @@ impl Retained {
 
     /// Returns the copied bytes.
     fn move_value(&mut self, location: Location, moved_jobs: &mut Vec<Bytes>) -> usize {
-        let values = self.values_mut(location.vbucket);
-        let Some(old) = values.by_offset.get_mut(&location.offset) else { unreachable!("{location:?} has no value") };
+        let (values, table) = self.values_mut(location.vbucket);
+        let Some(&id) = values.by_offset.get(&location.offset) else { unreachable!("{location:?} has no value") };
+        let old = table.slots.at(id);
         let is_shared = !old.stored.is_unique();
         let has_jobs = group_of_jobs(old.key()).is_some();
         if is_shared && has_jobs {
             moved_jobs.push(Bytes::copy_from_slice(old.key()));
         }
         // Other holders keep their slices, so a copy would free nothing.
-        if is_shared && !has_jobs {
-            return 0;
+        let copy = (!is_shared || has_jobs).then(|| old.copied());
+        let bytes = copy.as_ref().map_or(0, |copy| copy.stored.len());
+        if let Some(copy) = copy {
+            table.slots.replace(id, copy);
         }
-        let new = Arc::new(old.copied());
-        let bytes = new.stored.len();
-        *old = Arc::clone(&new);
-        values.by_identity.replace(Named { value: Arc::clone(&new), offset: location.offset });
-        let log = values.log;
-        self.by_key.replace(Keyed::new(new, log, location));
+        if table.slots.has_room_before(id)
+            && let Some(value) = values.remove(table, location.offset)
+        {
+            values.insert(table, value);
+        }
         bytes
     }
 }

@@ -26,6 +26,11 @@ fn stored_at(offset: u64, ts_broker: i64, message: &Message) -> Bytes {
     block.freeze()
 }
 
+fn key_entries(retained: &Retained) -> Vec<Location> {
+    let all = KeyRange { first: KeyPlace::before(b""), end: None };
+    retained.by_key(&all).map(|(_, location)| location).collect()
+}
+
 fn offsets(retained: &Retained) -> Vec<u64> {
     retained.from(VBUCKET, Offset(0)).map(|(offset, _)| offset.0).collect()
 }
@@ -54,7 +59,11 @@ fn compaction_moves_each_unshared_value_after_many_were_freed() {
     assert_eq!(values(&retained), old_values);
     let is_moved = Vec::from_iter(places(&retained).iter().zip(&old_places).map(|(new, old)| new != old));
     assert_eq!(is_moved, [[false].as_slice(), &[true; 99]].concat());
-    assert_eq!((retained.bytes(), retained.by_key.len(), retained.extents.at(VBUCKET).values), (bytes, 100, 100));
+    assert_eq!(
+        (retained.bytes(), key_entries(&retained).len(), retained.extents.at(VBUCKET).values),
+        (bytes, 100, 100)
+    );
+    assert_eq!(retained.table.slots.capacity(), 256, "the survivors share one page");
 }
 
 #[test]
@@ -84,6 +93,23 @@ fn last_message_of_each_key_and_partition_is_its_value() {
     assert_eq!(offsets(&retained), [2, 3, 4]);
     retained.take(VBUCKET, &stored(1, "p", "a", "2"));
     assert_eq!(offsets(&retained), [2, 3, 4], "an older message changes nothing");
+}
+
+#[test]
+fn block_of_any_length_changes_the_values_of_its_wanted_messages() {
+    for len in [1, 15, 16, 17, 32, 100] {
+        let mut retained = Retained::new(VBucketCount::DEFAULT);
+        let message = |offset: u64| Message {
+            key: (offset % 7).to_string().into(),
+            payload: "1".into(),
+            retain: offset < len,
+            ..Message::default()
+        };
+        let block: Vec<u8> = (0..len + 3).flat_map(|offset| stored_at(offset, 0, &message(offset))).collect();
+        assert_eq!(retained.take_block(&block, |_| false).messages, 0);
+        assert_eq!(retained.take_block(&block, |_| true).messages as u64, len);
+        assert_eq!(offsets(&retained), Vec::from_iter(len.saturating_sub(7)..len));
+    }
 }
 
 #[test]
@@ -138,13 +164,13 @@ fn step_frees_the_same_number_of_values_at_any_size() {
         let mut retained = Retained::new(VBucketCount::DEFAULT);
         add_expiring(&mut retained, 0..values);
         retained.expire(i64::MAX);
-        assert_eq!(retained.by_key.len(), values - 32);
+        assert_eq!(key_entries(&retained).len(), values - 32);
         add_expiring(&mut retained, values..values + 1);
-        assert_eq!(retained.by_key.len(), values - 33);
+        assert_eq!(key_entries(&retained).len(), values - 33);
         retained.clear(VBUCKET);
         assert_eq!(offsets(&retained), []);
         retained.free_dropped();
-        assert_eq!(retained.by_key.len(), values - 65);
+        assert_eq!(key_entries(&retained).len(), values - 65);
     }
 }
 
@@ -169,8 +195,7 @@ fn freeing_of_dropped_values_keeps_the_copies_of_the_next_log() {
     retained.set_quotas(vec![quota.clone()]);
     retained.free_dropped();
     assert!(!retained.has_dropped());
-    let locations = |retained: &Retained| Vec::from_iter(retained.by_key.iter().map(Keyed::location));
-    assert_eq!(locations(&retained), locations(&expected));
+    assert_eq!(key_entries(&retained), key_entries(&expected));
     assert_eq!(retained.by_expiry, expected.by_expiry);
     assert_eq!([retained.bytes(), quota.used_bytes()], [expected.bytes(); 2]);
 }
@@ -192,10 +217,10 @@ fn indexes_keep_no_replaced_or_removed_value() {
     for (offset, key, payload) in [(0, "a", "1"), (1, "b", "1"), (2, "a", "2"), (3, "b", "")] {
         retained.take(VBUCKET, &stored(offset, "p", key, payload));
     }
-    assert_eq!((retained.by_key.len(), retained.extents.at(VBUCKET).values), (1, 1));
+    assert_eq!((key_entries(&retained).len(), retained.extents.at(VBUCKET).values), (1, 1));
     retained.clear(VBUCKET);
     retained.free_dropped();
-    assert_eq!((retained.by_key.len(), retained.extents.at(VBUCKET).end), (0, Offset::ZERO));
+    assert_eq!((key_entries(&retained).len(), retained.extents.at(VBUCKET).end), (0, Offset::ZERO));
 }
 
 #[test]
@@ -212,13 +237,14 @@ fn values_are_found_by_key_partition_and_key() {
 }
 
 #[test]
-fn overhead_covers_a_value_and_its_three_entries() {
-    let shared = 2 * size_of::<usize>() + size_of::<Value>();
-    let entries = 2 * size_of::<(Offset, Arc<Value>)>() + size_of::<Keyed>();
+fn overhead_covers_a_value_and_its_entries() {
+    let slot = size_of::<slots::SlotId>();
     // Ascending inserts leave 6 of the 11 entries of a node in use. A node has a header of 16 bytes, and
     // every seventh node has 96 bytes of edges.
-    let trees = (11 * entries + 3 * 16 + 3 * 96 / 7) / 6;
-    assert!(shared + 32 + trees <= VALUE_OVERHEAD_BYTES, "{shared} and {trees} bytes");
+    let tree = (11 * (size_of::<Offset>() + slot) + 16 + 96 / 7) / 6;
+    // At least a quarter of each chunk and of each hash table is in use.
+    let others = 4 * (2 * slot + (size_of::<(u32, slots::SlotId)>() + 1) * 8 / 7);
+    assert!(size_of::<Value>() + 32 + tree + others <= VALUE_OVERHEAD_BYTES, "{tree} and {others} bytes");
 }
 
 #[test]

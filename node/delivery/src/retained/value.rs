@@ -1,11 +1,4 @@
 //! A retained value, and the orders in which the indexes keep it.
-//!
-//! All three indexes share one [`Value`], and their entries point to it. Slices of the key in each entry would make
-//! comparisons faster, but would need about 100 more bytes per value.
-
-use std::borrow::Borrow;
-use std::cmp::Ordering;
-use std::sync::Arc;
 
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::wire::{Fields, Span};
@@ -18,7 +11,7 @@ pub(crate) struct Location {
     pub(crate) offset: Offset,
 }
 
-/// A retained message. Values are compared only by key_partition, then by key.
+/// A retained message.
 #[derive(Debug)]
 pub(crate) struct Value {
     /// The message, with its protobuf tag and length.
@@ -26,35 +19,28 @@ pub(crate) struct Value {
     /// A range of `stored`. It equals `key` when the message has no key_partition.
     key_partition: Span,
     key: Span,
-}
-
-/// An entry of a vbucket's index by key_partition and key. It has the order of its value.
-#[derive(Debug)]
-pub(super) struct Named {
-    pub(super) value: Arc<Value>,
-    /// A copy, so that a search can walk the index without loading each value.
-    pub(super) offset: Offset,
-}
-
-/// An entry of the index by key. Entries are ordered by key, then by log, then by key_partition.
-#[derive(Debug)]
-pub(super) struct Keyed {
-    pub(super) value: Arc<Value>,
-    log: LogNumber,
-    /// The location, as a copy like [`Named::offset`]. As two fields, it leaves room for `log`.
+    pub(super) log: LogNumber,
+    /// The location. As two fields, it leaves room for `log`.
     vbucket: VBucketId,
     offset: Offset,
 }
 
+/// The key_partition and the key of a value. The values of a vbucket have this order.
+pub(super) type Name<'a> = (&'a [u8], &'a [u8]);
+
+/// The key, the log and the key_partition of a value. The values of a shard have this order.
+pub(super) type KeyRank<'a> = (&'a [u8], LogNumber, &'a [u8]);
+
 /// Tells the logs of a shard apart, also a discarded one from the next log of its vbucket.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub(super) struct LogNumber(u32);
 
 /// The place at which a walk through an index begins. The names are copies, because slices would keep a removed value in memory.
 #[derive(Debug)]
 pub(crate) struct KeyPlace {
-    name: Arc<Value>,
+    key: Box<[u8]>,
     log: LogNumber,
+    key_partition: Box<[u8]>,
 }
 
 impl Location {
@@ -62,26 +48,25 @@ impl Location {
 }
 
 impl Value {
-    /// `message` is the range of `stored` after the tag and the length, and `fields` has its fields.
-    pub(super) fn new(stored: Bytes, message: Span, fields: &Fields) -> Self {
-        let in_stored = |field: Span| Span { start: message.start + field.start, len: field.len };
+    /// Copies a message. `message` is the end of `stored`, after the tag and the length, and `fields` has its fields.
+    pub(super) fn new(stored: &[u8], message: &[u8], fields: &Fields, vbucket: VBucketId, log: LogNumber) -> Self {
+        #[expect(clippy::cast_possible_truncation, reason = "a tag and a length have a few bytes")]
+        let head = (stored.len() - message.len()) as u32;
+        let in_stored = |field: Span| Span { start: head + field.start, len: field.len };
         let key_partition = if fields.key_partition.len == 0 { fields.key } else { fields.key_partition };
-        Self { stored, key_partition: in_stored(key_partition), key: in_stored(fields.key) }
+        Self {
+            stored: Bytes::copy_from_slice(stored),
+            key_partition: in_stored(key_partition),
+            key: in_stored(fields.key),
+            log,
+            vbucket,
+            offset: Offset(fields.offset),
+        }
     }
 
     /// The same value in new memory.
     pub(super) fn copied(&self) -> Self {
         Self { stored: Bytes::copy_from_slice(&self.stored), ..*self }
-    }
-
-    /// A value without a message, to search an index with.
-    #[expect(clippy::cast_possible_truncation, reason = "both come from a request of a few MiB")]
-    pub(super) fn probe(key_partition: &[u8], key: &[u8]) -> Self {
-        Self {
-            stored: [key_partition, key].concat().into(),
-            key_partition: Span { start: 0, len: key_partition.len() as u32 },
-            key: Span { start: key_partition.len() as u32, len: key.len() as u32 },
-        }
     }
 
     pub(crate) fn key_partition(&self) -> &[u8] {
@@ -91,53 +76,23 @@ impl Value {
     pub(crate) fn key(&self) -> &[u8] {
         self.key.of(&self.stored)
     }
-}
 
-impl Ord for Value {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.key_partition().cmp(other.key_partition()).then_with(|| self.key().cmp(other.key()))
+    pub(super) fn name(&self) -> Name<'_> {
+        (self.key_partition(), self.key())
+    }
+
+    pub(super) fn key_rank(&self) -> KeyRank<'_> {
+        (self.key(), self.log, self.key_partition())
+    }
+
+    pub(super) fn location(&self) -> Location {
+        Location { vbucket: self.vbucket, offset: self.offset }
+    }
+
+    pub(super) fn place(&self) -> KeyPlace {
+        KeyPlace { key: self.key().into(), log: self.log, key_partition: self.key_partition().into() }
     }
 }
-
-impl PartialOrd for Value {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for Value {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for Value {}
-
-impl Borrow<Value> for Named {
-    fn borrow(&self) -> &Value {
-        &self.value
-    }
-}
-
-impl Ord for Named {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.value.cmp(&other.value)
-    }
-}
-
-impl PartialOrd for Named {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for Named {
-    fn eq(&self, other: &Self) -> bool {
-        self.value == other.value
-    }
-}
-
-impl Eq for Named {}
 
 impl LogNumber {
     /// Returns a new number.
@@ -150,50 +105,14 @@ impl LogNumber {
 impl KeyPlace {
     /// The place before all values with this key.
     pub(crate) fn before(key: &[u8]) -> Self {
-        Self { name: Arc::new(Value::probe(&[], key)), log: LogNumber::default() }
+        Self { key: key.into(), log: LogNumber::default(), key_partition: Box::default() }
     }
 
     pub(super) fn key(&self) -> &[u8] {
-        self.name.key()
+        &self.key
+    }
+
+    pub(super) fn rank(&self) -> KeyRank<'_> {
+        (&self.key, self.log, &self.key_partition)
     }
 }
-
-impl Keyed {
-    pub(super) fn new(value: Arc<Value>, log: LogNumber, Location { vbucket, offset }: Location) -> Self {
-        Self { value, log, vbucket, offset }
-    }
-
-    /// An entry without a message, to search the index with.
-    pub(super) fn probe(place: &KeyPlace) -> Self {
-        Self::new(Arc::clone(&place.name), place.log, Location::FIRST)
-    }
-
-    pub(super) fn location(&self) -> Location {
-        Location { vbucket: self.vbucket, offset: self.offset }
-    }
-
-    pub(super) fn place(&self) -> KeyPlace {
-        KeyPlace { name: Arc::new(Value::probe(self.value.key_partition(), self.value.key())), log: self.log }
-    }
-}
-
-impl Ord for Keyed {
-    fn cmp(&self, other: &Self) -> Ordering {
-        let by_key = self.value.key().cmp(other.value.key()).then(self.log.cmp(&other.log));
-        by_key.then_with(|| self.value.key_partition().cmp(other.value.key_partition()))
-    }
-}
-
-impl PartialOrd for Keyed {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for Keyed {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for Keyed {}

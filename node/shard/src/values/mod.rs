@@ -18,7 +18,7 @@ use bytes::Bytes;
 use crate::cluster_view::ClusterView;
 use crate::config::ShardConfig;
 use crate::logs::Logs;
-use crate::logs::block::{scan, stored_of};
+use crate::logs::block::scan;
 use crate::outbox::Outbox;
 use crate::stats::ShardStats;
 
@@ -73,16 +73,10 @@ pub(crate) struct Retainer<'a> {
 impl Retainer<'_> {
     /// Updates the retained values from a committed block. Only messages with the `retain` flag change a value.
     pub(crate) fn retain(&mut self, encoded: &[u8], out: &mut Outbox) {
-        let mut values = 0;
-        for stored in stored_of(encoded).filter(|stored| stored.is_retained && self.config.owns(stored.vbucket)) {
-            // Copy each message, because a retained value must outlive its block. A slice would keep the block's memory
-            // allocated after eviction.
-            self.retained.take(stored.vbucket, &Bytes::copy_from_slice(stored.bytes));
-            out.has_expiring_values |= stored.has_ttl;
-            values += 1;
-        }
+        let taken = self.retained.take_block(encoded, |vbucket| self.config.owns(vbucket));
+        out.has_expiring_values |= taken.has_ttl;
         if self.has_evictable() {
-            self.mark_surplus(displaced_max(values, encoded.len()));
+            self.mark_surplus(displaced_max(taken.messages, encoded.len()));
             out.has_expiring_values = true;
         }
     }
