@@ -530,7 +530,7 @@ export type Subscription = {
 export type Answer = {
     url: string;
     status: number;
-    headers: Headers;
+    headers: Pick<Headers, "get">;
     bytes: Uint8Array;
 };
 /**

@@ -8,7 +8,7 @@ const UPLOAD_BYTES_PER_MS = 2; // a node refuses a slower body
 
 /**
  * Internal: a whole response.
- * @typedef {{ url: string, status: number, headers: Headers, bytes: Uint8Array }} Answer
+ * @typedef {{ url: string, status: number, headers: Pick<Headers, "get">, bytes: Uint8Array }} Answer
  */
 
 /** One request to one server. It can take any time while the server shows life. */
@@ -59,11 +59,12 @@ class Attempt {
    */
   async send(url, headers, { method = "POST", body, onHead }) {
     try {
-      const { signal } = this.#request;
-      const response = await this.#link.fetch(url, { method, body: /** @type {BodyInit} */ (body), headers, cache: "no-store", signal });
-      this.#upload?.abort();
-      onHead?.();
-      return await answerOf(url, response, () => this.#watchdog.reset(this.#patienceMs));
+      const init = { method, body: /** @type {BodyInit} */ (body), headers, signal: this.#request.signal };
+      const handleHead = () => {
+        this.#upload?.abort();
+        onHead?.();
+      };
+      return await this.#link.exchange(url, init, handleHead, () => this.#watchdog.reset(this.#patienceMs));
     } finally {
       this.#upload?.abort();
       this.#watchdog.stop();
@@ -85,13 +86,18 @@ async function answerOf(url, response, onProgress) {
     if (done) break;
     chunks.push(value);
   }
+  return { url, status: response.status, headers: response.headers, bytes: joinedBytes(chunks) };
+}
+
+/** @param {Uint8Array[]} chunks */
+function joinedBytes(chunks) {
   const bytes = new Uint8Array(chunks.reduce((sum, chunk) => sum + chunk.length, 0));
   let at = 0;
   for (const chunk of chunks) {
     bytes.set(chunk, at);
     at += chunk.length;
   }
-  return { url, status: response.status, headers: response.headers, bytes };
+  return bytes;
 }
 
 /**
@@ -344,6 +350,91 @@ export class Client {
   async work(queue, handler, options = {}) {
     await new Worker(this.#link, queue, handler, options).run();
   }
+}
+
+// Sends requests with Node's own HTTP client, because fetch takes three times as long.
+
+const IDLE_MS = 4000; // as in Node's fetch
+
+/** Replaces fetch for `http:` URLs, while that makes no difference to the program. */
+class Direct {
+  #http = /** @type {any} */ (globalThis).process?.getBuiltinModule?.("node:http");
+  #observers = /** @type {any} */ (globalThis).process?.getBuiltinModule?.("node:diagnostics_channel")?.channel("undici:request:create");
+  #agent = this.#http && new this.#http.Agent({ keepAlive: true, timeout: IDLE_MS });
+
+  /**
+   * False in a browser, and when the program has wrapped fetch, observes it, or has given it settings.
+   * @param {string} url
+   */
+  takes(url) {
+    if (!this.#agent || !url.startsWith("http:") || this.#observers?.hasSubscribers) return false;
+    const global = /** @type {any} */ (globalThis);
+    const shared = global[Symbol.for("undici.globalDispatcher.2")] ?? global[Symbol.for("undici.globalDispatcher.1")];
+    const options = shared ? settingsOf(shared)?.options : {};
+    const isUnset = (/** @type {unknown} */ value) => value === undefined || value === Infinity;
+    return Boolean(options) && Object.values(options).every(isUnset) && `${fetch}`.includes("internal/deps/undici");
+  }
+
+  /**
+   * Returns undefined after a redirect. fetch must then send this request, and the later ones.
+   * @param {string} url
+   * @param {RequestInit} init
+   * @param {() => void} onHead
+   * @param {() => void} onProgress
+   * @returns {Promise<Answer | undefined>}
+   */
+  async send(url, init, onHead, onProgress) {
+    const incoming = await responseOf(this.#http, this.#agent, url, init);
+    if (incoming.headers.location) {
+      incoming.destroy();
+      this.#agent = undefined;
+      return undefined;
+    }
+    onHead();
+    onProgress();
+    /** @type {Uint8Array[]} */
+    const chunks = [];
+    await new Promise((resolve, reject) => {
+      incoming.on("end", resolve).on("error", reject).on("data", (/** @type {Uint8Array} */ chunk) => {
+        chunks.push(chunk);
+        onProgress();
+      });
+    });
+    return { url, status: incoming.statusCode, headers: { get: (name) => incoming.headers[name] ?? null }, bytes: joinedBytes(chunks) };
+  }
+}
+
+/**
+ * Sends a request, and returns Node's `IncomingMessage`.
+ * @param {any} protocol The module `http` or `https`.
+ * @param {unknown} agent
+ * @param {string} url
+ * @param {RequestInit} init
+ * @returns {Promise<any>}
+ */
+function responseOf(protocol, agent, url, { method, headers, body, signal }) {
+  return new Promise((resolve, reject) => {
+    signal?.throwIfAborted();
+    const outgoing = protocol.request(url, { method, headers, agent }, resolve);
+    // With the option `signal`, a late abort would destroy a connection that another request uses by then.
+    const abort = () => {
+      reject(signal?.reason);
+      outgoing.destroy();
+    };
+    signal?.addEventListener("abort", abort);
+    outgoing.on("close", () => signal?.removeEventListener("abort", abort));
+    outgoing.on("error", reject).end(body);
+  });
+}
+
+/**
+ * The `options` and the `factory` of a dispatcher of fetch. Undefined when the program has installed a proxy or a mock.
+ * @param {any} dispatcher
+ * @returns {{ options?: any, factory?: unknown } | undefined}
+ */
+function settingsOf(dispatcher) {
+  if (dispatcher?.constructor.name !== "Agent" || dispatcher.dispatch !== dispatcher.constructor.prototype.dispatch) return undefined;
+  return Object.fromEntries(Object.getOwnPropertySymbols(dispatcher).map((it) => [it.description, dispatcher[it]]));
 }
 
 // Reads the variables of the process, and the files that they name.
@@ -828,6 +919,7 @@ class Link {
   #bearer;
   #tokenFile;
   #tls;
+  #direct = new Direct();
   /** @type {unknown} */
   #dispatcher;
   #hasAnswer = false;
@@ -920,6 +1012,25 @@ class Link {
     }
   }
 
+  /**
+   * Sends a request, and reads its whole answer.
+   * @param {string} url
+   * @param {RequestInit} init
+   * @param {() => void} onHead
+   * @param {() => void} onProgress
+   * @returns {Promise<Answer>}
+   */
+  async exchange(url, init, onHead, onProgress) {
+    const answer = this.#direct.takes(url) && (await this.#direct.send(url, init, onHead, onProgress));
+    if (answer) {
+      this.#hasAnswer = true;
+      return answer;
+    }
+    const response = await this.fetch(url, { ...init, cache: "no-store" });
+    onHead();
+    return answerOf(url, response, onProgress);
+  }
+
   /** The present token, and whether it was fetched for this call. */
   async credentials() {
     if (this.#tokenFile) this.#bearer = this.#tokenFile();
@@ -1002,8 +1113,7 @@ class Link {
  */
 function newDispatcher() {
   const shared = /** @type {any} */ (globalThis)[Symbol.for("undici.globalDispatcher.2")];
-  if (shared?.constructor.name !== "Agent" || shared.dispatch !== shared.constructor.prototype.dispatch) return undefined;
-  const { options, factory } = Object.fromEntries(Object.getOwnPropertySymbols(shared).map((it) => [it.description, shared[it]]));
+  const { options, factory } = settingsOf(shared) ?? {};
   return options && new shared.constructor({ ...options, factory });
 }
 
@@ -1825,8 +1935,6 @@ function within(ms, promise, onLate) {
 
 // TLS with the files that the variables name.
 
-const IDLE_MS = 4000; // as in Node's fetch
-
 /** Sends requests with the files of BROKY_TLS_CA, BROKY_TLS_CERT and BROKY_TLS_KEY, for which fetch has no options. */
 class NodeTls {
   #https = builtin("https");
@@ -1871,19 +1979,8 @@ class NodeTls {
    * @param {string} url
    * @param {RequestInit} init
    */
-  async fetch(url, { method, headers, body, signal }) {
-    const incoming = await new Promise((resolve, reject) => {
-      signal?.throwIfAborted();
-      const outgoing = this.#https.request(url, { method, headers, agent: this.#agent }, resolve);
-      // With the option `signal`, a late abort would destroy a connection that another request uses by then.
-      const abort = () => {
-        reject(signal?.reason);
-        outgoing.destroy();
-      };
-      signal?.addEventListener("abort", abort);
-      outgoing.on("close", () => signal?.removeEventListener("abort", abort));
-      outgoing.on("error", reject).end(body);
-    });
+  async fetch(url, init) {
+    const incoming = await responseOf(this.#https, this.#agent, url, init);
     const chunks = incoming[Symbol.asyncIterator]();
     const stream = new ReadableStream({
       async pull(controller) {
@@ -2318,13 +2415,14 @@ class Worker {
     /** @type {[verb: string, query?: Query] | undefined} */
     let verdict = this.#options.signal?.aborted ? ["postpone"] : undefined;
     let hasWatched = false;
-    let { signal } = interrupt;
+    /** @type {AbortSignal | undefined} */
+    let signal; // Node creates that of `interrupt` at its first use, which costs more than a small job
     /** @type {Job} */
     const job = {
       ...fields,
       get signal() {
         hasWatched = true;
-        return signal;
+        return signal ?? interrupt.signal;
       },
       set signal(other) {
         signal = other;

@@ -1,5 +1,6 @@
 // These tests of joined requests use a stand-in for a node. Run them with `node --test`.
 import assert from "node:assert/strict";
+import { subscribe, unsubscribe } from "node:diagnostics_channel";
 import { on, once } from "node:events";
 import { createServer } from "node:http";
 import { text } from "node:stream/consumers";
@@ -36,6 +37,50 @@ function shown(call) {
 function pushAll(client, keys) {
   return [...keys].map((key) => shown(client.push(key, "")));
 }
+
+/** A server whose pushes succeed, and the `sec-fetch-mode` of each. Only fetch sends that header. */
+async function startRecorder(t) {
+  const modes = [];
+  const server = createServer((request, response) => {
+    if (request.url.startsWith("/moved/")) return response.writeHead(307, { location: request.url.slice(6) }).end();
+    modes.push(request.headers["sec-fetch-mode"]);
+    response.end(JSON.stringify([COMMITTED]));
+  }).listen(0, "127.0.0.1").unref();
+  await once(server, "listening");
+  t.after(() => server.closeAllConnections());
+  return { url: `http://127.0.0.1:${server.address().port}`, modes };
+}
+
+test("a call bypasses fetch, unless the program wraps it, observes it or gives it settings", async (t) => {
+  const { url, modes } = await startRecorder(t);
+  const client = connect({ servers: url });
+  await client.push("a", "");
+
+  const own = fetch;
+  const wrapper = t.mock.method(globalThis, "fetch", (...all) => own(...all));
+  await client.push("a", "");
+  wrapper.mock.restore();
+
+  const observer = () => {};
+  subscribe("undici:request:create", observer);
+  await client.push("a", "");
+  unsubscribe("undici:request:create", observer);
+
+  const symbol = [2, 1].map((version) => Symbol.for(`undici.globalDispatcher.${version}`)).find((it) => globalThis[it]);
+  const shared = globalThis[symbol];
+  globalThis[symbol] = new shared.constructor({ connections: 1 });
+  await client.push("a", "").finally(() => (globalThis[symbol] = shared));
+
+  await client.push("a", "");
+  assert.deepEqual(modes, [undefined, "cors", "cors", "cors", undefined]);
+});
+
+test("a call follows a redirect", async (t) => {
+  const { url, modes } = await startRecorder(t);
+  const client = connect({ servers: `${url}/moved` });
+  assert.deepEqual([await client.push("a", ""), await client.push("a", "")], [COMMITTED, COMMITTED]);
+  assert.equal(modes.length, 2);
+});
 
 test("a message behind a full queue goes alone, with a new producer", async (t) => {
   const { client, expect } = await start(t);

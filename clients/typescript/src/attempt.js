@@ -11,7 +11,7 @@ const UPLOAD_BYTES_PER_MS = 2; // a node refuses a slower body
 
 /**
  * Internal: a whole response.
- * @typedef {{ url: string, status: number, headers: Headers, bytes: Uint8Array }} Answer
+ * @typedef {{ url: string, status: number, headers: Pick<Headers, "get">, bytes: Uint8Array }} Answer
  */
 
 /** One request to one server. It can take any time while the server shows life. */
@@ -62,11 +62,12 @@ export class Attempt {
    */
   async send(url, headers, { method = "POST", body, onHead }) {
     try {
-      const { signal } = this.#request;
-      const response = await this.#link.fetch(url, { method, body: /** @type {BodyInit} */ (body), headers, cache: "no-store", signal });
-      this.#upload?.abort();
-      onHead?.();
-      return await answerOf(url, response, () => this.#watchdog.reset(this.#patienceMs));
+      const init = { method, body: /** @type {BodyInit} */ (body), headers, signal: this.#request.signal };
+      const handleHead = () => {
+        this.#upload?.abort();
+        onHead?.();
+      };
+      return await this.#link.exchange(url, init, handleHead, () => this.#watchdog.reset(this.#patienceMs));
     } finally {
       this.#upload?.abort();
       this.#watchdog.stop();
@@ -88,13 +89,18 @@ export async function answerOf(url, response, onProgress) {
     if (done) break;
     chunks.push(value);
   }
+  return { url, status: response.status, headers: response.headers, bytes: joinedBytes(chunks) };
+}
+
+/** @param {Uint8Array[]} chunks */
+export function joinedBytes(chunks) {
   const bytes = new Uint8Array(chunks.reduce((sum, chunk) => sum + chunk.length, 0));
   let at = 0;
   for (const chunk of chunks) {
     bytes.set(chunk, at);
     at += chunk.length;
   }
-  return { url, status: response.status, headers: response.headers, bytes };
+  return bytes;
 }
 
 /**

@@ -1,6 +1,7 @@
 // Chooses a server, and repeats requests safely. The client uses the HTTP API, so any node answers any request.
 
-import { Attempt } from "./attempt.js";
+import { Attempt, answerOf } from "./attempt.js";
+import { Direct, settingsOf } from "./direct.js";
 import { checkName, checkToken, followToken, processId, processName, variable } from "./environment.js";
 import { BrokyError, lacksRoom, mayLackRoom, moreTelling, unreachable } from "./errors.js";
 import { ATTEMPT_MS, OPEN_MS, TIMEOUT_MAX_MS, TIMEOUT_MS, TLS_VARIABLES } from "./limits.js";
@@ -46,6 +47,7 @@ export class Link {
   #bearer;
   #tokenFile;
   #tls;
+  #direct = new Direct();
   /** @type {unknown} */
   #dispatcher;
   #hasAnswer = false;
@@ -138,6 +140,25 @@ export class Link {
     }
   }
 
+  /**
+   * Sends a request, and reads its whole answer.
+   * @param {string} url
+   * @param {RequestInit} init
+   * @param {() => void} onHead
+   * @param {() => void} onProgress
+   * @returns {Promise<Answer>}
+   */
+  async exchange(url, init, onHead, onProgress) {
+    const answer = this.#direct.takes(url) && (await this.#direct.send(url, init, onHead, onProgress));
+    if (answer) {
+      this.#hasAnswer = true;
+      return answer;
+    }
+    const response = await this.fetch(url, { ...init, cache: "no-store" });
+    onHead();
+    return answerOf(url, response, onProgress);
+  }
+
   /** The present token, and whether it was fetched for this call. */
   async credentials() {
     if (this.#tokenFile) this.#bearer = this.#tokenFile();
@@ -220,7 +241,6 @@ export class Link {
  */
 function newDispatcher() {
   const shared = /** @type {any} */ (globalThis)[Symbol.for("undici.globalDispatcher.2")];
-  if (shared?.constructor.name !== "Agent" || shared.dispatch !== shared.constructor.prototype.dispatch) return undefined;
-  const { options, factory } = Object.fromEntries(Object.getOwnPropertySymbols(shared).map((it) => [it.description, shared[it]]));
+  const { options, factory } = settingsOf(shared) ?? {};
   return options && new shared.constructor({ ...options, factory });
 }

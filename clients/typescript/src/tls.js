@@ -1,9 +1,8 @@
 // TLS with the files that the variables name.
 
+import { IDLE_MS, responseOf } from "./direct.js";
 import { builtin, follow, variable } from "./environment.js";
 import { TLS_VARIABLES } from "./limits.js";
-
-const IDLE_MS = 4000; // as in Node's fetch
 
 /** Sends requests with the files of BROKY_TLS_CA, BROKY_TLS_CERT and BROKY_TLS_KEY, for which fetch has no options. */
 export class NodeTls {
@@ -49,19 +48,8 @@ export class NodeTls {
    * @param {string} url
    * @param {RequestInit} init
    */
-  async fetch(url, { method, headers, body, signal }) {
-    const incoming = await new Promise((resolve, reject) => {
-      signal?.throwIfAborted();
-      const outgoing = this.#https.request(url, { method, headers, agent: this.#agent }, resolve);
-      // With the option `signal`, a late abort would destroy a connection that another request uses by then.
-      const abort = () => {
-        reject(signal?.reason);
-        outgoing.destroy();
-      };
-      signal?.addEventListener("abort", abort);
-      outgoing.on("close", () => signal?.removeEventListener("abort", abort));
-      outgoing.on("error", reject).end(body);
-    });
+  async fetch(url, init) {
+    const incoming = await responseOf(this.#https, this.#agent, url, init);
     const chunks = incoming[Symbol.asyncIterator]();
     const stream = new ReadableStream({
       async pull(controller) {

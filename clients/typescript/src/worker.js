@@ -169,13 +169,14 @@ export class Worker {
     /** @type {[verb: string, query?: Query] | undefined} */
     let verdict = this.#options.signal?.aborted ? ["postpone"] : undefined;
     let hasWatched = false;
-    let { signal } = interrupt;
+    /** @type {AbortSignal | undefined} */
+    let signal; // Node creates that of `interrupt` at its first use, which costs more than a small job
     /** @type {Job} */
     const job = {
       ...fields,
       get signal() {
         hasWatched = true;
-        return signal;
+        return signal ?? interrupt.signal;
       },
       set signal(other) {
         signal = other;
