@@ -126,6 +126,8 @@ func (c *Client) settle(ctx context.Context, queue, verb string, q query) error 
 	_, err := c.joiner.join(ctx, joinedCall{
 		lane:  r.path + "?" + member,
 		alone: alone,
+		// The jobs of one take often end together.
+		expectsOthers: true,
 		line: func() []byte {
 			line, _ := json.Marshal(q["receipt"][0])
 			return line

@@ -29,6 +29,8 @@ type joinedCall struct {
 	lane string
 	// line encodes the call as an element of a JSON array. After nil, the call stays alone.
 	line func() []byte
+	// expectsOthers lets the goroutines that are ready add their calls first. Such a call must have a short line.
+	expectsOthers bool
 	// alone sends the call's own request.
 	alone func() error
 	// together sends a joined request, and answers each caller. Its context ends when all callers have left.
@@ -79,7 +81,8 @@ func (j *joiner) join(ctx context.Context, call joinedCall) (*jsonOutcome, error
 	if ctx.Err() != nil {
 		return nil, interrupted(ctx)
 	}
-	if endTurn := j.takeIdleLane(call.lane); endTurn != nil {
+	endTurn := j.takeIdleLane(call.lane)
+	if endTurn != nil && (!call.expectsOthers || !j.awaitOthers(call.lane)) {
 		defer endTurn()
 		return nil, call.alone()
 	}
@@ -88,6 +91,9 @@ func (j *joiner) join(ctx context.Context, call joinedCall) (*jsonOutcome, error
 		return nil, call.alone()
 	}
 	l := j.add(call.lane, c)
+	if endTurn != nil {
+		endTurn()
+	}
 	select {
 	case r := <-c.answered:
 		if r.isAlone {
@@ -119,6 +125,15 @@ func (j *joiner) takeIdleLane(name string) func() {
 		return nil
 	}
 	return j.beginRequest(l)
+}
+
+// awaitOthers lets the ready goroutines run, and reports whether any call waits then.
+func (j *joiner) awaitOthers(name string) bool {
+	runtime.Gosched()
+	j.mutex.Lock()
+	defer j.mutex.Unlock()
+	l := j.lanes[name]
+	return l != nil && len(l.waiting) > 0
 }
 
 func (j *joiner) lane(name string) *lane {

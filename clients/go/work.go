@@ -153,8 +153,10 @@ type worker struct {
 	leases     *leases
 	sequence   uint64       // a take with the same number gets the same jobs, so a lost answer costs nothing
 	busy       atomic.Int64 // unsettled jobs; only run adds any
+	handled    atomic.Int64 // all jobs so far whose handlers have ended
+	settled    atomic.Int64 // those of them whose places are free again
 	overdue    atomic.Int64 // handlers that still run after their time limit
-	freed      alarm        // rings when one of the two numbers falls
+	freed      alarm        // rings when busy or overdue falls
 	isEnding   atomic.Bool
 	running    sync.WaitGroup
 }
@@ -193,11 +195,22 @@ func (w *worker) awaitPlace(ctx context.Context) bool {
 			reason := fmt.Sprint(overdue, " handlers ignore their time limit, so the worker takes no jobs until one ends: restart it")
 			w.report(&Error{Code: CodeHandlersStuck, Reason: reason})
 		} else if int(w.busy.Load()) < w.Concurrency {
-			return true
+			w.awaitSettlements(ctx)
+			return ctx.Err() == nil
 		}
 		w.freed.wait(ctx, timeoutDefault)
 	}
 	return false
+}
+
+// awaitSettlements waits briefly for the places of the jobs that are being settled, because a take costs far more than a job.
+func (w *worker) awaitSettlements(ctx context.Context) {
+	until := time.Now().Add(joinWait)
+	for handled := w.handled.Load(); w.settled.Load() < handled; {
+		if left := time.Until(until); left <= 0 || !w.freed.wait(ctx, left) {
+			return
+		}
+	}
 }
 
 func (w *worker) report(err error) {
@@ -251,6 +264,7 @@ func (w *worker) take(ctx context.Context) error {
 		go func() {
 			defer w.running.Done()
 			defer w.freed.ring()
+			defer w.settled.Add(1)
 			defer w.busy.Add(-1)
 			w.runJob(ctx, job, limit)
 		}()
@@ -271,6 +285,7 @@ func (w *worker) runJob(stop context.Context, job *Job, limit time.Duration) {
 	if stop.Err() == nil {
 		isLost, settlement = w.handle(ctx, job, limit, lost, &hasWatched)
 	}
+	w.handled.Add(1)
 	q := query{}.set("receipt", job.receipt).set("delay_ms", min(settlement.delay, delayMax))
 	// A handler that knows of the loss may have returned early. Without the identity, its ack ends no other run.
 	if !isLost || !hasWatched.Load() {
