@@ -62,6 +62,8 @@ pub(super) struct Position {
     /// The encoded patterns. Empty when the ids have none.
     patterns: Box<[u8]>,
     packed: Box<[u8]>,
+    /// The number of offsets in `packed`.
+    vbuckets: usize,
     /// Vbuckets and offsets that are not in `packed` yet.
     changes: Vec<(u32, u64)>,
 }
@@ -69,7 +71,8 @@ pub(super) struct Position {
 impl Position {
     /// A position without any offset.
     pub(super) fn new(open: &v1::Open) -> Self {
-        Self { filter: filter_of(open), patterns: Box::default(), packed: pack(&[]).into(), changes: Vec::new() }
+        let packed = pack(&[]).into();
+        Self { filter: filter_of(open), patterns: Box::default(), packed, vbuckets: 0, changes: Vec::new() }
     }
 
     /// A position whose ids have the patterns, or their common beginning if they are long. Nodes before 0.8.0 reject these ids.
@@ -166,6 +169,11 @@ impl Position {
         self.encode(cluster_id, Some(&changes))
     }
 
+    /// The number of vbuckets in the latest id.
+    pub(super) fn vbuckets(&self) -> usize {
+        self.vbuckets
+    }
+
     /// About the length of [`Position::quick_id`].
     pub(super) fn id_bytes(&self) -> usize {
         (2 * CLUSTER_ID_BYTES + self.patterns.len() + self.changes.len() * CHANGE_BYTES + self.packed.len()) * 4 / 3
@@ -191,6 +199,7 @@ impl Position {
         let Some(mut offsets) = unpack(&self.packed) else { unreachable!("packed offsets cannot be read") };
         offsets.extend(std::mem::take(&mut self.changes));
         keep_highest(&mut offsets);
+        self.vbuckets = offsets.len();
         let before = std::mem::replace(&mut self.packed, pack(&offsets).into());
         before != self.packed
     }

@@ -18,6 +18,14 @@ pub(crate) fn write_json(out: impl Write, value: &(impl Serialize + ?Sized)) -> 
     value.serialize(&mut Serializer::with_formatter(out, OneLine))
 }
 
+/// Like [`write_json`], for a long text.
+///
+/// # Errors
+/// When `out` fails.
+pub(crate) fn write_text(out: impl Write, text: &str) -> serde_json::Result<()> {
+    if text.is_ascii() { serde_json::to_writer(out, text) } else { write_json(out, text) }
+}
+
 impl Formatter for OneLine {
     fn write_string_fragment<W: Write + ?Sized>(&mut self, out: &mut W, text: &str) -> io::Result<()> {
         if text.is_ascii() {

@@ -22,7 +22,7 @@ use futures_util::Stream;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use serde_json::json;
 
-use super::answer::{Failure, HttpBody, JSON_LINES};
+use super::answer::{CHUNK_BYTES, Failure, HttpBody, JSON_LINES};
 use super::handover::Lasting;
 use super::json::Json;
 use super::progress::TICKET_HEADER;
@@ -45,6 +45,8 @@ const HEARTBEAT_MS: u32 = 1000;
 const ID_BYTES_PER_HEARTBEAT: usize = 512;
 /// This many bytes of messages allow one byte of ids.
 const MESSAGE_BYTES_PER_ID_BYTE: usize = 8;
+/// Packing takes time for each vbucket of an id. So between two heartbeats, each one needs this many bytes of messages.
+const BUSY_BYTES_PER_VBUCKET: usize = 256;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Format {
@@ -87,7 +89,8 @@ pub(super) async fn subscribe(
     // Without a copy, the stream would keep the whole confirmation with its cursors.
     writer.cluster_id = Bytes::copy_from_slice(&confirmed.cluster_id);
     let content_type = if format == Format::Events { EVENTS } else { JSON_LINES };
-    let events = Events { deliveries: Some(deliveries), writer, recent: Recent::of_thread(session.account()) };
+    let recent = Recent::of_thread(session.account());
+    let events = Events { deliveries: Some(deliveries), writer, recent, was_full: false };
     let mut response = HttpBody::checked_chunks(session, events).respond(StatusCode::OK, content_type);
     response.extensions_mut().insert(Lasting);
     response.headers_mut().extend(ticket.map(|ticket| (TICKET_HEADER, ticket)));
@@ -167,13 +170,18 @@ struct Events {
     deliveries: Option<Deliveries>,
     writer: Writer,
     recent: Arc<Mutex<Recent>>,
+    /// Whether the latest chunk was full.
+    was_full: bool,
 }
 
 impl Stream for Events {
     type Item = Result<Bytes, Refusal>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Self { deliveries, writer, recent } = self.get_mut();
+        let Self { deliveries, writer, recent, was_full } = self.get_mut();
+        if *was_full {
+            writer.json.reserve_chunk();
+        }
         while writer.json.fill()
             && let Some(Poll::Ready(item)) = deliveries.as_mut().map(|deliveries| deliveries.poll_decodable(cx))
         {
@@ -182,10 +190,12 @@ impl Stream for Events {
                 writer.end(refusal);
             }
         }
-        match (writer.json.len(), deliveries) {
+        let chunk = writer.json.take();
+        *was_full = chunk.len() >= CHUNK_BYTES;
+        match (chunk.len(), deliveries) {
             (0, Some(_)) => Poll::Pending,
             (0, None) => Poll::Ready(None),
-            (_, _) => Poll::Ready(Some(Ok(writer.json.take()))),
+            (_, _) => Poll::Ready(Some(Ok(chunk))),
         }
     }
 }
@@ -203,6 +213,8 @@ struct Writer {
     has_moved: bool,
     /// How many bytes the stream must still earn before its next id.
     id_debt_bytes: usize,
+    /// How many bytes of messages must precede the next id, unless a heartbeat comes first.
+    busy_bytes: usize,
     /// Heartbeats since the last event.
     quiet_heartbeats: u8,
     /// The stream sends a heartbeat of its own after this many.
@@ -222,6 +234,7 @@ impl Writer {
             awaits_values,
             has_moved: false,
             id_debt_bytes: 0,
+            busy_bytes: 0,
             quiet_heartbeats: 0,
             quiet_heartbeats_max: QUIET_HEARTBEATS_MAX,
         }
@@ -282,6 +295,7 @@ impl Writer {
     /// Counts a message of this size towards the next id.
     fn earn(&mut self, bytes: usize) {
         self.id_debt_bytes = self.id_debt_bytes.saturating_sub(bytes / MESSAGE_BYTES_PER_ID_BYTE);
+        self.busy_bytes = self.busy_bytes.saturating_sub(bytes);
         self.quiet_heartbeats = 0;
     }
 
@@ -301,6 +315,7 @@ impl Writer {
         }
         // An id follows at once, so that a reconnect does not report the gaps again.
         self.id_debt_bytes = 0;
+        self.busy_bytes = 0;
     }
 
     fn rest(&mut self, rest: &v1::Delivery) {
@@ -313,6 +328,7 @@ impl Writer {
         // report a gap of messages that the subscription never wanted.
         if !rest.cursors.is_empty() && self.format != Format::Lines && self.position.advance_all(&rest.cursors) {
             (self.has_moved, self.id_debt_bytes) = (true, 0);
+            self.busy_bytes = 0;
         }
         if rest.confirmed.is_some() {
             self.event("ready", true, |_| ());
@@ -323,10 +339,11 @@ impl Writer {
         }
         if rest.heartbeat.is_some() {
             self.id_debt_bytes = self.id_debt_bytes.saturating_sub(ID_BYTES_PER_HEARTBEAT);
+            self.busy_bytes = 0;
             self.quiet_heartbeats += 1;
         }
         // Firefox ignores the id of an event without data, so the id gets an event of its own.
-        if self.has_moved && self.id_debt_bytes == 0 && !self.awaits_values {
+        if self.has_moved && self.id_debt_bytes == 0 && self.busy_bytes == 0 && !self.awaits_values {
             self.event("position", true, |_| ());
         }
         if self.quiet_heartbeats >= self.quiet_heartbeats_max {
@@ -352,6 +369,7 @@ impl Writer {
         let id = has_id.then(|| self.position.id(&self.cluster_id));
         if let Some(id) = &id {
             (self.has_moved, self.id_debt_bytes) = (false, id.len());
+            self.busy_bytes = self.position.vbuckets() * BUSY_BYTES_PER_VBUCKET;
         }
         if self.format == Format::Events {
             if let Some(id) = &id {

@@ -27,6 +27,9 @@ use crate::worker::Connection;
 const FIRST_BUFFER_BYTES: usize = 8 << 10;
 const GROWTH_BYTES: usize = 128 << 10;
 
+/// A stream lets the others run after this many bytes. So streams with the same messages stay close, and share their JSON.
+const TURN_BYTES: usize = 128 << 10;
+
 /// The extension of a response whose body lasts for long.
 #[derive(Clone, Copy)]
 pub(super) struct Lasting;
@@ -89,6 +92,7 @@ impl<'a> Lent<'a> {
 impl Handover {
     /// Sends the body. Fails when the client closes its side, or lags while the node has no memory for its data.
     pub(super) async fn send(mut self, connection: &Connection, stream: &mut Replayed) -> io::Result<()> {
+        let mut turn_bytes = 0;
         loop {
             let next = poll_fn(|cx| match Pin::new(&mut self.body).poll_frame(cx) {
                 Poll::Ready(frame) => Poll::Ready(frame.transpose().map_err(io::Error::other)),
@@ -111,7 +115,13 @@ impl Handover {
             if data.is_empty() {
                 return Ok(());
             }
-            tokio::task::consume_budget().await;
+            turn_bytes += data.len();
+            if turn_bytes < TURN_BYTES {
+                tokio::task::consume_budget().await;
+            } else {
+                turn_bytes = 0;
+                tokio::task::yield_now().await;
+            }
         }
     }
 }

@@ -15,7 +15,7 @@ use serde::Serialize;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 
 use super::answer::CHUNK_BYTES;
-use crate::helpers::json_line::write_json;
+use crate::helpers::json_line::{write_json, write_text};
 
 /// A payload is converted in pieces of this size. It is a multiple of three, so that base64 pads only the last piece.
 const PIECE_BYTES: usize = 3 << 11;
@@ -127,6 +127,11 @@ impl Json {
         false
     }
 
+    /// Call this when a full chunk is likely. Its growth would copy it several times.
+    pub(super) fn reserve_chunk(&mut self) {
+        self.text.reserve((CHUNK_BYTES + CHUNK_BYTES / 4).saturating_sub(self.text.len()));
+    }
+
     /// The number of bytes in the chunk.
     pub(super) fn len(&self) -> usize {
         self.text.len()
@@ -195,7 +200,8 @@ impl Json {
         let text =
             str::from_utf8(&piece).unwrap_or_else(|_| piece.utf8_chunks().next().map_or("", |chunk| chunk.valid()));
         let quote = self.text.len();
-        let written = write_json(&mut self.text, text);
+        self.text.reserve(text.len() + text.len() / 4);
+        let written = write_text(&mut self.text, text);
         assert!(written.is_ok(), "a text is no JSON: {written:?}");
         self.text.pop();
         self.text.remove(quote);

@@ -10,6 +10,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, Weak};
 
 use broky_proto::v1::Message;
+use twox_hash::XxHash3_64;
 
 use super::json::Json;
 use crate::memory::account::{Account, Charge, Purpose};
@@ -124,8 +125,9 @@ impl Entry {
     }
 }
 
+#[expect(clippy::cast_possible_truncation, reason = "any bits of a hash will do")]
 fn tag_of(encoded: &[u8]) -> u32 {
-    crc32fast::hash(encoded.split_at(encoded.len().saturating_sub(TAGGED_BYTES)).1)
+    XxHash3_64::oneshot(encoded.split_at(encoded.len().saturating_sub(TAGGED_BYTES)).1) as u32
 }
 
 #[cfg(test)]
