@@ -426,6 +426,9 @@ impl Options {
     /// # Errors
     /// [`OptionError::Differs`] for the first difference.
     pub fn check_same(&self, stated: &Stated) -> Result<(), OptionError> {
+        if !stated.has_any() && stated.key_partitions.is_empty() {
+            return Ok(());
+        }
         let mut member = Self { start: self.start, ..self.with(stated)? };
         if self.is_paused() {
             member.rate = self.rate;

@@ -177,6 +177,11 @@ impl User {
         Rights { subscribe: self.subscribe.to_texts(), push: self.push.to_texts() }
     }
 
+    /// Like [`User::rights`], but `None` for a user with all keys, whose calls on jobs need no check.
+    pub fn limited_rights(&self) -> Option<Rights> {
+        (!self.subscribe.is_all() || !self.push.is_all()).then(|| self.rights())
+    }
+
     /// Whether the user may join the consumer group with this name.
     pub fn may_join(&self, group: &str) -> bool {
         self.groups.allows(group.as_bytes())

@@ -250,11 +250,11 @@ fn take(group: String, mut query: Query) -> Result<JobsRequest, Failure> {
         member_name: taker.name,
         action: JobsAction::Take.into(),
         is_queue: query.switch("queue")?,
-        options: queue::options(&mut query)?,
         max: query.number("max")?.unwrap_or(1),
         wait_ms: query.number("wait_ms")?.unwrap_or(WAIT_MS_DEFAULT),
         patterns: query.all("pattern"),
         stale: query.switch("stale")?,
+        options: queue::options(&mut query)?,
         ..JobsRequest::default()
     };
     query

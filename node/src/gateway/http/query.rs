@@ -26,6 +26,10 @@ impl Query {
         self.0.iter().map(|(name, value)| PARAMETER_BYTES + name.len() + value.len()).sum()
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// The first value of a parameter. The admin port reads its parameters so, and ignores the others.
     pub(crate) fn first(&self, name: &str) -> Option<&[u8]> {
         self.0.iter().find(|(it, _)| *it == name).map(|(_, value)| value.as_ref())

@@ -128,6 +128,9 @@ pub(super) async fn change(
 /// Takes the options of a group.
 pub(super) fn options(query: &mut Query) -> Result<HashMap<String, String>, Failure> {
     let mut options = HashMap::new();
+    if query.is_empty() {
+        return Ok(options);
+    }
     for name in Options::default().values().map(|(name, _)| name).into_iter().chain(["idle_ms", "time_limit_ms"]) {
         options.extend(query.text(name)?.map(|value| (name.to_owned(), value)));
     }

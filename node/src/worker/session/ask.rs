@@ -176,13 +176,13 @@ impl Session {
             && !request.new_jobs.iter().any(is_restored)
         {
             request.is_queue &= self.user.may_join(&request.group);
-            return Ok(JobsRequest { rights: Some(self.user.rights()), ..request });
+            return Ok(JobsRequest { rights: self.user.limited_rights(), ..request });
         }
         let JobsRequest { group, patterns, options, .. } = &request;
         let join =
             Join { group: group.clone(), patterns: patterns.clone(), options: options.clone(), ..Join::default() };
         self.worker.clients.access.check_join(&self.user, &join)?;
-        Ok(JobsRequest { rights: Some(self.user.rights()), ..request })
+        Ok(JobsRequest { rights: self.user.limited_rights(), ..request })
     }
 }
 
