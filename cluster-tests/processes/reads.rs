@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use broky_client::{Message, Opener, SubscribeOptions};
+use broky_client::{Client, Message, Opener, SubscribeOptions};
 use broky_cluster_tests::http::{Answer, call};
 use broky_cluster_tests::wait::in_time;
 
@@ -37,6 +37,42 @@ async fn last_value(opener: Opener) -> Vec<u8> {
     }
 }
 
+/// Each value as `key=payload`, sorted. Reads until the subscription ends.
+async fn listed(client: &Client, options: SubscribeOptions) -> Vec<String> {
+    let mut values = client.subscription(options).only_values().await.unwrap();
+    let mut all = Vec::new();
+    while let Some(batch) = in_time("the values", values.next_batch()).await {
+        let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
+        all.extend(batch.unwrap().messages().map(|it| format!("{}={}", text(it.key()), text(it.payload()))));
+    }
+    assert!(values.resume_token().is_none());
+    all.sort();
+    all
+}
+
+/// Leaders send few small values with their answer. Many or large ones need a subscription.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn list_of_any_size_has_each_value_once() {
+    let cluster = Cluster::start(&["a", "b", "c", "d"]);
+    let client = cluster.nodes[0].client().await;
+    for (name, count, bytes) in [("none", 0, 1), ("few", 10, 1), ("many", 3_000, 1), ("large", 2, 200_000)] {
+        let payload = "x".repeat(bytes);
+        let keys: Vec<_> = (0..count).map(|number| format!("{name}.{number:04}")).collect();
+        let values: Vec<_> = keys.iter().map(|key| Message::new(key.clone(), payload.clone()).retain(true)).collect();
+        assert!(client.push(&values).await.unwrap().iter().all(Result::is_ok));
+        let expected: Vec<_> = keys.iter().map(|key| format!("{key}={payload}")).collect();
+        let options = SubscribeOptions::new([format!("{name}.*")]);
+        assert!(listed(&client, options.clone()).await == expected, "{name}");
+        assert!(listed(&client, options.key_partitions([format!("{name}.0000")])).await == expected[..count.min(1)]);
+        for node in &cluster.nodes {
+            let list = served(node, &format!("GET /v1/values?pattern={name}.*")).await.json();
+            let mut found: Vec<_> = list.as_array().unwrap().iter().map(|it| it["key"].as_str().unwrap()).collect();
+            found.sort_unstable();
+            assert_eq!(found, keys);
+        }
+    }
+}
+
 /// Four nodes have three copies. So a reader's node is a leader, a follower, or has no copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_kind_of_read_sees_the_write_before_it_at_every_node() {
@@ -55,6 +91,8 @@ async fn every_kind_of_read_sees_the_write_before_it_at_every_node() {
         assert_eq!(served(node, &format!("GET /v1/values?pattern={key}")).await.json()[0]["payload"], "three");
         write("four").await;
         assert_eq!(last_value(client.subscription(SubscribeOptions::new([key.clone()]))).await, b"four");
+        write("five").await;
+        assert_eq!(listed(&client, SubscribeOptions::new([key.clone()])).await, [key.clone() + "=five"]);
         write("").await;
         assert!(client.value(key.clone()).await.unwrap().is_none());
 

@@ -6,6 +6,8 @@
 //! Each message carries its index in the client's request. The leader needs the index for deduplication: a message's
 //! sequence is the first sequence of the client's request plus the index.
 
+use std::sync::Arc;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
 use thiserror::Error;
@@ -73,8 +75,17 @@ pub fn encode(part: u64, request: &[u8], push: &Push) -> Bytes {
     let read_epochs =
         if push.is_read { std::mem::replace(&mut epochs, vec![NO_EPOCH; push.entries.len()]) } else { Vec::new() };
     let (ProducerId(other_producer), Sequence(other_sequence)) = push.other_form.unwrap_or_default();
-    let (push, user) = (encoded.freeze(), push.user.0);
-    crate::frame::encode(&Forward { part, push, indices, epochs, user, read_epochs, other_producer, other_sequence })
+    crate::frame::encode(&Forward {
+        part,
+        push: encoded.freeze(),
+        indices,
+        epochs,
+        user: push.user.0,
+        read_epochs,
+        other_producer,
+        other_sequence,
+        selection: push.selection.as_deref().cloned(),
+    })
 }
 
 /// Decodes a frame from [`encode`]. Returns three values:
@@ -105,6 +116,7 @@ pub fn decode(bytes: Bytes) -> Result<(u64, Bytes, Push), ForwardError> {
     }
     push.epochs = epochs.into_iter().map(Epoch).collect();
     push.user = UserId(forward.user);
+    push.selection = forward.selection.map(Arc::new);
     let other_form = (ProducerId(forward.other_producer), Sequence(forward.other_sequence));
     push.other_form = (forward.other_producer != 0).then_some(other_form);
     Ok((forward.part, forward.push, push))

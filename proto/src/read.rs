@@ -3,13 +3,21 @@
 //! A read has the form of a push with [`Push::is_read`]. So it takes the path of a push: to its shard, to the leader, and
 //! to the next leader after a failover. Each message names one key, or one vbucket.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use prost::Message as _;
 
+use crate::data_v1::Selection;
 use crate::error::Refusal;
 use crate::id::{Token, VBucketCount, VBucketId};
 use crate::v1::{Message, Open, PushRequest, start::Start};
 use crate::wire::{Push, scan_push};
+
+/// A short list has at most this many bytes of values: 128 KiB.
+pub const LIST_BYTES_MAX: u32 = 128 << 10;
+/// Each shard of each leader compiles the patterns of a short list. So they have at most this size.
+const SELECTION_BYTES_MAX: usize = 1 << 10;
 
 /// The polynomial of CRC-32, with its bits reversed.
 const POLYNOMIAL: u32 = 0xedb8_8320;
@@ -36,7 +44,28 @@ pub fn ends(count: VBucketCount, wanted: &[VBucketId]) -> (Bytes, Push) {
         .unwrap_or_else(|refusal| unreachable!("one message for each vbucket fits into a request: {refusal}"))
 }
 
+/// Turns a request of [`ends`] into one for the values of a *short list*.
+#[must_use]
+pub fn list((request, ends): (Bytes, Push), selection: Selection) -> (Bytes, Push) {
+    (request, Push { selection: Some(Arc::new(selection)), ..ends })
+}
+
 impl Open {
+    /// The values that this subscription wants from so many vbuckets. `None` when a short list cannot replace it.
+    #[must_use]
+    pub fn selection(&self, vbuckets: usize) -> Option<Selection> {
+        let start = self.start.as_ref()?.start.as_ref()?;
+        if !matches!(start, Start::Latest(latest) if latest.all_keys && latest.only_values) || !self.until.is_empty() {
+            return None;
+        }
+        let selection = Selection {
+            patterns: self.patterns.clone(),
+            key_partitions: self.key_partitions.clone(),
+            bytes_per_vbucket: LIST_BYTES_MAX.checked_div(vbuckets.try_into().ok()?)?,
+        };
+        (selection.encoded_len() <= SELECTION_BYTES_MAX).then_some(selection)
+    }
+
     /// The vbuckets whose acknowledged messages the node must have before this subscription begins, ascending. `None` when
     /// the subscription begins at once.
     #[must_use]

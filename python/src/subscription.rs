@@ -206,7 +206,7 @@ pub(crate) async fn values(
     options: SubscribeOptions,
     is_stale: bool,
 ) -> Result<Vec<Received>, Failure> {
-    let opener = client.subscription(options).all_values();
+    let opener = client.subscription(options).only_values();
     let mut subscription = if is_stale { opener.stale() } else { opener }.await?;
     let (mut values, mut reconnects) = (BTreeMap::new(), 0);
     loop {

@@ -13,6 +13,7 @@
 mod changes;
 mod current;
 mod expiry;
+mod list;
 mod open;
 mod progress;
 mod thin;
@@ -23,6 +24,7 @@ use broky_proto::id::{MapVersion, VBucketId};
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
 
+pub use self::list::short_list;
 pub use self::progress::ReaderProgress;
 pub use self::thin::Thinned;
 use crate::blocks::{Block, BlockSeq, Entry};

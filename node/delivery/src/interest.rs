@@ -191,6 +191,36 @@ pub(crate) struct Interest {
 }
 
 impl Interest {
+    /// An interest with one user, which no table lists yet.
+    pub(crate) fn new(key: Arc<InterestKey>, vbuckets: VBucketCount) -> Self {
+        let mut tokens: Vec<Token> = key.key_partitions.iter().map(|kp| Token::of(kp, kp)).collect();
+        tokens.sort_unstable();
+        tokens.dedup();
+        let own_index = (key.patterns.len() >= OWN_INDEX_PATTERNS_MIN).then(|| {
+            let mut index = PatternIndex::default();
+            key.patterns.iter().for_each(|pattern| index.insert(pattern, ()));
+            Box::new(index)
+        });
+        Self {
+            serial: 0,
+            generation: 0,
+            tokens,
+            is_by_token: false,
+            vbuckets: key.vbuckets(vbuckets),
+            key,
+            own_index,
+            users: 1,
+            readers: 0,
+            relays: 0,
+            has_source: false,
+            refusal: None,
+            is_confirmed: false,
+            live: Vec::new(),
+            since: BlockSeq(0),
+            matched_messages: 0,
+        }
+    }
+
     /// Whether the interest existed when this block arrived. Only then was the block matched with the interest.
     pub(crate) fn is_since(&self, seq: BlockSeq) -> bool {
         seq >= self.since
@@ -461,35 +491,12 @@ impl Interests {
             self.at_mut(id).users += 1;
             return id;
         }
-        let mut tokens: Vec<Token> = key.key_partitions.iter().map(|kp| Token::of(kp, kp)).collect();
-        tokens.sort_unstable();
-        tokens.dedup();
+        let new = Interest::new(key.clone(), self.vbuckets);
         let has_room = |token| self.by_token.get(token).is_none_or(|listed| listed.len() < TOKEN_INTERESTS_MAX);
-        let is_by_token = !tokens.is_empty() && tokens.iter().all(has_room);
-        let own_index = (key.patterns.len() >= OWN_INDEX_PATTERNS_MIN).then(|| {
-            let mut index = PatternIndex::default();
-            key.patterns.iter().for_each(|pattern| index.insert(pattern, ()));
-            Box::new(index)
-        });
+        let is_by_token = !new.tokens.is_empty() && new.tokens.iter().all(has_room);
         self.serial += 1;
-        let interest = Interest {
-            serial: self.serial,
-            key: key.clone(),
-            generation: self.next_generation(),
-            tokens,
-            is_by_token,
-            vbuckets: key.vbuckets(self.vbuckets),
-            own_index,
-            users: 1,
-            readers: 0,
-            relays: 0,
-            has_source: false,
-            refusal: None,
-            is_confirmed: false,
-            live: Vec::new(),
-            since: tail,
-            matched_messages: 0,
-        };
+        let serial = self.serial;
+        let interest = Interest { serial, generation: self.next_generation(), is_by_token, since: tail, ..new };
         let is_match_all = interest.is_match_all();
         #[expect(clippy::cast_possible_truncation, reason = "subscriptions are bounded far below u32::MAX")]
         let id = InterestId(self.table.insert(interest) as u32);

@@ -46,7 +46,7 @@ mod view;
 mod work;
 
 pub use blocks::{ArenaId, Block, BlockSeq, Entry, Run};
-pub use delivery::{Delivery, ReaderProgress, Thinned};
+pub use delivery::{Delivery, ReaderProgress, Thinned, short_list};
 pub use feed::Feed;
 pub use fill::{Filling, Range};
 pub use holding::Holding;
@@ -58,7 +58,7 @@ pub use quota::Quota;
 pub use readers::HEARTBEAT_SLOTS;
 pub use records::is_record;
 pub use relay::{RelayHandler, RelayId, Relayed};
-pub use retained::{Evictable, Pool, Rank, Retained, displaced_max, is_evictable};
+pub use retained::{Evictable, Pool, Rank, Retained, Taken, displaced_max, is_evictable};
 pub use selector::Selector;
 pub use stats::DeliveryStats;
 pub use subscription::SubscriptionId;

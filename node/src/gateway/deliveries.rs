@@ -129,7 +129,7 @@ impl Deliveries {
                 return Poll::Ready(Ok(framed));
             }
             let Some(framed) = ready!(self.call.poll_next(cx)) else {
-                unreachable!("no `until` ends the subscription")
+                unreachable!("no `until` ends the subscription, and a list is read only to its end")
             };
             let framed = framed?;
             let session = self.call.session();

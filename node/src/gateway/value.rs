@@ -46,7 +46,7 @@ async fn value_of_copy(
     session: &Session,
     v1::ValueRequest { key_partition, key }: v1::ValueRequest,
 ) -> Result<Option<v1::Message>, Refusal> {
-    let start = Some(v1::Start { start: Some(Start::Latest(v1::Latest { all_keys: true })) });
+    let start = Some(v1::Start { start: Some(Start::Latest(v1::Latest { all_keys: true, only_values: true })) });
     let open = v1::Open {
         patterns: vec![pattern_of(&key)],
         key_partitions: vec![key_partition],

@@ -6,8 +6,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use broky_host::worker::{RequestId, Steps, scan_for_owner};
+use broky_proto::data_v1::Selection;
 use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, ProducerId, Sequence, VBucketId};
+use broky_proto::read;
 use broky_proto::v1::{ErrorCode, PushResponse, Restored};
 use broky_proto::wire::{Push, scan_push};
 use broky_records::Route;
@@ -181,11 +183,28 @@ impl Worker {
 
     /// Asks the leaders of these vbuckets where the acknowledged messages end.
     pub(super) async fn ends(self: &Arc<Self>, vbuckets: &[VBucketId]) -> Result<Vec<(VBucketId, Offset)>, Refusal> {
+        self.read(self.request_for_ends(vbuckets)).await?.into_ends()
+    }
+
+    /// Asks the leaders of these vbuckets for a short list. Returns its frame, or `None` when the list needs a subscription.
+    pub(super) async fn short_list(
+        self: &Arc<Self>,
+        vbuckets: &[VBucketId],
+        selection: Selection,
+    ) -> Result<Option<Bytes>, Refusal> {
+        // A subscription needs less room, because its values come as the client reads them.
+        let Ok(_charge) = self.clients.account.take(Purpose::Answer, read::LIST_BYTES_MAX as usize) else {
+            return Ok(None);
+        };
+        let lists = self.read(read::list(self.request_for_ends(vbuckets), selection)).await?.into_list()?;
+        Ok(lists.map(|lists| self.shard.read().delivery().frame_of_list(&lists)))
+    }
+
+    fn request_for_ends(&self, vbuckets: &[VBucketId]) -> (Bytes, Push) {
         let count = self.shard.read().config().vbuckets;
-        let build = || broky_proto::read::ends(count, vbuckets);
+        let build = || read::ends(count, vbuckets);
         let is_all = count.iter().eq(vbuckets.iter().copied());
-        let request = if is_all { self.pushes.all_ends.get_or_init(build).clone() } else { build() };
-        self.read(request).await?.into_ends()
+        if is_all { self.pushes.all_ends.get_or_init(build).clone() } else { build() }
     }
 
     fn push_scanned(self: &Arc<Self>, request: Bytes, push: Push) -> PushTicket {

@@ -403,6 +403,21 @@ pub struct Forward {
     pub other_producer: u64,
     #[prost(uint64, tag = "8")]
     pub other_sequence: u64,
+    /// Lets a read of ends ask for values instead. A leader that does not send them all answers with an end.
+    #[prost(message, optional, tag = "9")]
+    pub selection: ::core::option::Option<Selection>,
+}
+/// The values of a short list.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Selection {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub patterns: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Empty: all.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub key_partitions: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The values of an answer may take this many bytes for each of its vbuckets.
+    #[prost(uint32, tag = "3")]
+    pub bytes_per_vbucket: u32,
 }
 /// Their outcomes: all are stored as required, except for the exceptions.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -431,7 +446,8 @@ pub struct ForwardException {
     /// With ERROR_CODE_BACKLOG_FULL, an empty reason repeats the previous reason with this code.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
-    /// The retained value that a read has found, encoded as an entry of `Delivery.messages`.
+    /// The retained value that a read has found, encoded as an entry of `Delivery.messages`. For a selection, the entries of
+    /// `Delivery.retained` from several vbuckets.
     #[prost(bytes = "bytes", tag = "5")]
     pub value: ::prost::bytes::Bytes,
     /// As in broky.v1.Outcome.

@@ -286,6 +286,10 @@ pub struct Latest {
     /// this flag, the node also sends the newer value. So every key comes before `has_latest`, but it can come more than once.
     #[prost(bool, tag = "1")]
     pub all_keys: bool,
+    /// With `all_keys`: the client reads nothing after `has_latest`, and needs no cursors. The node may then send a short list in the
+    /// confirmation, whatever the credit, and end the stream. That takes a fraction of the time.
+    #[prost(bool, tag = "2")]
+    pub only_values: bool,
 }
 /// Starts at these positions: the latest cursor of each vbucket from the deliveries. Vbuckets without a cursor start live.
 /// Use only the cursors of a subscription that included all messages of the new one.

@@ -1,10 +1,13 @@
 //! Scans a `PushRequest` in place.
 
+use std::sync::Arc;
+
 use super::message::{Fields, Span};
 use super::reader::{FIXED32, FIXED64, LEN, Reader, VARINT, WireError, expect_type};
 use super::stored::TS_CLUSTER_LEN;
 use super::terms::Terms;
 use super::terms::fits_when_restored;
+use crate::data_v1::Selection;
 use crate::error::Refusal;
 use crate::id::{Epoch, Numbered, ProducerEpoch, ProducerId, Sequence, Token, UserId};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, KEY_BYTES_MAX};
@@ -83,6 +86,8 @@ pub struct Push {
     pub user: UserId,
     /// Whether the messages only name keys to read, and must not be stored. The scan leaves it false: see [`crate::read`].
     pub is_read: bool,
+    /// The values that a read of a [list](crate::read::list) asks for. The scan leaves it `None`.
+    pub selection: Option<Arc<Selection>>,
 }
 
 /// Scans an encoded `PushRequest`. When a message is malformed, longer than `message_bytes_max`, or has too long a key,
@@ -202,6 +207,12 @@ impl Push {
             _ => reader.skip(field, wire_type)?,
         }
         Ok(())
+    }
+
+    /// The same request with only these messages, and without rejected ones.
+    #[must_use]
+    pub fn with_entries(&self, entries: Vec<Entry>, epochs: Vec<Epoch>) -> Self {
+        Self { entries, epochs, rejected: Vec::new(), selection: self.selection.clone(), ..*self }
     }
 
     /// The identity of a message for deduplication. `None` when the request has no producer.

@@ -220,6 +220,9 @@ impl Subscription {
     /// retained values, also `None` until the application has received all of them.
     #[must_use]
     pub fn resume_token(&self) -> Option<ResumeToken> {
+        if self.latest.only_values {
+            return None;
+        }
         let left = self.left.as_ref().map(|left| (&left.batch, left.gap, left.message));
         let positions =
             self.intake.positions(left.into_iter().chain(self.held.batches.iter().map(|batch| (batch, 0, 0))))?;

@@ -90,7 +90,14 @@ impl Opener {
     /// The values include every write that was acknowledged before the subscription was opened. A node that cannot confirm
     /// that refuses the subscription: see [`Opener::stale`].
     pub fn all_values(mut self) -> Self {
-        self.latest = Some(v1::Latest { all_keys: true });
+        self.latest = Some(v1::Latest { all_keys: true, only_values: false });
+        self
+    }
+
+    /// Like [`Opener::all_values`], but the subscription ends with the last value, and has no resume token. A short list then
+    /// takes a fraction of the time.
+    pub fn only_values(mut self) -> Self {
+        self.latest = Some(v1::Latest { all_keys: true, only_values: true });
         self
     }
 

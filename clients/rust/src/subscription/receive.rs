@@ -176,6 +176,7 @@ impl Subscription {
                         }
                     }
                 }
+                State::Open(_) if self.latest.only_values && !self.intake.awaits_latest => self.state = State::Ended,
                 State::Open(stream) => {
                     // A new stream would repeat the retained values.
                     if !self.intake.awaits_latest && self.zone_check.is_return_due(&self.shared.pool, stream.address())

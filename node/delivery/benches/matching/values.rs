@@ -98,7 +98,7 @@ fn filled(values: u64) -> Delivery {
 #[expect(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 #[expect(clippy::expect_used, reason = "the requests are this file's own")]
 fn read(delivery: &mut Delivery, patterns: Vec<String>) -> (Duration, u32) {
-    let start = Some(v1::Start { start: Some(Start::Latest(v1::Latest { all_keys: true })) });
+    let start = Some(v1::Start { start: Some(Start::Latest(v1::Latest { all_keys: true, only_values: false })) });
     let open = v1::Open { patterns: patterns.into_iter().map(Bytes::from).collect(), start, ..v1::Open::default() };
     let started = Instant::now();
     let id = delivery.open(&open).expect("the benchmark's patterns are valid");

@@ -47,9 +47,9 @@ impl Delivery {
 }
 
 /// A delivery without its expired messages.
-struct Fresh {
+pub(super) struct Fresh {
     /// Placeholder bytes for the gRPC prefix, followed by the encoded delivery.
-    framed: Vec<u8>,
+    pub(super) framed: Vec<u8>,
     expired: u64,
     /// The client's next offset after this delivery, for each vbucket in which a message has expired. Retained values
     /// are ignored here, because they do not advance the client's position.
@@ -57,7 +57,7 @@ struct Fresh {
 }
 
 /// Removes the expired messages from a framed delivery. `None` when none has expired.
-fn fresh_part(framed: &Bytes, now: i64) -> Option<Fresh> {
+pub(super) fn fresh_part(framed: &Bytes, now: i64) -> Option<Fresh> {
     let delivery = framed.get(PREFIX_LEN..)?;
     let (mut fresh, mut expired) = (vec![0; PREFIX_LEN], 0);
     let mut passed = BTreeMap::<VBucketId, Offset>::new();

@@ -51,7 +51,7 @@ fn value_that_is_replaced_while_a_reader_waits_is_delivered_once() {
 fn reader_of_all_keys_gets_a_replaced_value_before_the_end_of_the_values() {
     let mut feed = Feed::new(0);
     ["a", "b", "c"].into_iter().for_each(|key| feed.retain(key, "x"));
-    let id = feed.open(&["*"], v1::start::Start::Latest(v1::Latest { all_keys: true }), 1);
+    let id = feed.open(&["*"], v1::start::Start::Latest(v1::Latest { all_keys: true, only_values: false }), 1);
     assert_eq!(read(&mut feed, id), [0]);
     feed.retain("b", "y");
     feed.delivery.set_credit(id, 10);

@@ -1,6 +1,7 @@
 //! The work to read a few retained values among many. It is counted in polls, because each poll does bounded work.
 
-use broky_delivery::{Delivery, DeliveryConfig, InterestKey, Poll, Range, SubscriptionId};
+use broky_delivery::{Delivery, DeliveryConfig, InterestKey, Poll, Range, SubscriptionId, short_list};
+use broky_proto::data_v1::Selection;
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{Epoch, Incarnation, Lineage, Offset, Token, VBucketCount};
 use broky_proto::v1::{self, start::Start};
@@ -48,7 +49,7 @@ fn texts(texts: &[&'static str]) -> Vec<Bytes> {
 }
 
 fn open(delivery: &mut Delivery, patterns: &[&'static str], key_partitions: &[&'static str], all_keys: bool) -> Work {
-    let start = Some(v1::Start { start: Some(Start::Latest(v1::Latest { all_keys })) });
+    let start = Some(v1::Start { start: Some(Start::Latest(v1::Latest { all_keys, only_values: false })) });
     let open =
         v1::Open { patterns: texts(patterns), key_partitions: texts(key_partitions), start, ..v1::Open::default() };
     let id = delivery.open(&open).unwrap();
@@ -76,6 +77,40 @@ fn read(delivery: &mut Delivery, id: SubscriptionId) -> Work {
             Poll::Ended(refusal) => panic!("{refusal:?}"),
         }
     }
+}
+
+/// The number of values in a short list of the vbuckets with this remainder of their number.
+fn listed(delivery: &Delivery, pattern: &'static str, bytes_per_vbucket: u32, remainder: u16) -> Option<usize> {
+    let selection = Selection { patterns: texts(&[pattern]), key_partitions: Vec::new(), bytes_per_vbucket };
+    let wanted: Vec<_> = VBUCKETS.iter().filter(|vbucket| vbucket.0 % 2 == remainder).collect();
+    let list = short_list(delivery.retained(), &selection, (VBUCKETS, &wanted), 2_000_000)?;
+    Some(v1::Delivery::decode(list).unwrap().retained.len())
+}
+
+#[test]
+fn short_list_has_all_values_of_its_vbuckets_or_is_refused() {
+    let delivery = prices("");
+    let [even, odd] = [0, 1].map(|remainder| listed(&delivery, "price.77*", 128, remainder).unwrap());
+    assert!(even > 0 && odd > 0 && even + odd == 111, "{even} and {odd}");
+    assert_eq!(listed(&delivery, "volume.*", 128, 0), Some(0));
+    assert_eq!(listed(&delivery, "price.77*", 1, 0), None, "too large");
+    assert_eq!(listed(&delivery, "price.7*", 128, 0), None, "too many");
+    assert_eq!(listed(&delivery, "*.19999", 128, 0), None, "too long a search");
+}
+
+#[test]
+fn short_list_omits_expired_values() {
+    let mut delivery = prices("");
+    for (key, ttl_ms) in [("lock.1", 1), ("lock.2", 3)] {
+        let message = v1::Message { key: key.into(), payload: "1".into(), ttl_ms, ..v1::Message::default() };
+        let vbucket = VBUCKETS.iter().next().unwrap();
+        let offset = Offset(VALUES + u64::from(ttl_ms));
+        let assigned = Stored { crc32: 0, ts_broker: 1, ts_cluster: Some(1), epoch: Epoch(1), vbucket, offset };
+        let mut stored = BytesMut::new();
+        append_stored(&mut stored, &message.encode_to_vec(), &assigned);
+        delivery.retained_mut().take(vbucket, &stored);
+    }
+    assert_eq!(listed(&delivery, "lock.*", 128, 0), Some(1));
 }
 
 #[test]

@@ -27,6 +27,17 @@ impl PartOutcome {
         let end = |it: &Position| Some((VBucketId(it.vbucket.try_into().ok()?), Offset(it.offset)));
         Ok(self.positions.iter().filter_map(end).collect())
     }
+
+    /// The answer to [`broky_proto::read::list`]: the results of [`broky_delivery::short_list`]. `None` when a leader has not sent
+    /// all its values, so that the reader needs a subscription.
+    ///
+    /// # Errors
+    /// No leader has confirmed the read in one of the vbuckets.
+    pub fn into_list(self) -> Result<Option<Vec<Bytes>>, Refusal> {
+        let lists = self.exceptions.into_iter().filter_map(|exception| found(exception).transpose());
+        let lists = lists.collect::<Result<_, _>>()?;
+        Ok(self.positions.is_empty().then_some(lists))
+    }
 }
 
 fn found(exception: Exception) -> Result<Option<Bytes>, Refusal> {

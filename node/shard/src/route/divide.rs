@@ -14,7 +14,7 @@ pub fn divide(push: Push, vbuckets: VBucketCount, shards: u16, mut take: impl Fn
     }
     // The margin makes a second allocation rare when the keys spread evenly.
     let expected = push.entries.len() / usize::from(shards) * 5 / 4 + 4;
-    let empty = |_| Push { entries: Vec::with_capacity(expected), epochs: Vec::new(), rejected: Vec::new(), ..push };
+    let empty = |_| push.with_entries(Vec::with_capacity(expected), Vec::new());
     let mut parts: Vec<Push> = (0..shards).map(empty).collect();
     for (at, entry) in push.entries.iter().enumerate() {
         #[expect(clippy::indexing_slicing, reason = "each shard has a part")]

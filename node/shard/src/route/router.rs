@@ -495,7 +495,7 @@ fn len(batch: &Batch) -> u32 {
 /// Copies a batch, but keeps only the messages in `entries`. `epochs` has the leader epoch of each message, or is empty
 /// if the router has not chosen their leader yet.
 fn with_entries(batch: &Batch, entries: Vec<Entry>, epochs: Vec<Epoch>) -> Batch {
-    let push = Push { entries, epochs, rejected: Vec::new(), ..*batch.push };
+    let push = batch.push.with_entries(entries, epochs);
     Batch { push: Arc::new(push), bytes: batch.bytes.clone(), ..*batch }
 }
 

@@ -44,7 +44,7 @@ impl PushSteps {
         let count = if may_cut { (work_max / work_of_message(&self.push)).max(1) } else { usize::MAX };
         let entries = self.push.entries.get(self.taken..)?.chunks(count).next()?.to_vec();
         self.taken += entries.len();
-        Some(Push { entries, epochs: Vec::new(), rejected: Vec::new(), ..self.push })
+        Some(self.push.with_entries(entries, Vec::new()))
     }
 }
 

@@ -29,7 +29,7 @@ pub(super) async fn values(
     mut query: Query,
     headers: &HeaderMap,
 ) -> Result<Response<HttpBody>, Failure> {
-    let start = v1::Start { start: Some(Start::Latest(v1::Latest { all_keys: true })) };
+    let start = v1::Start { start: Some(Start::Latest(v1::Latest { all_keys: true, only_values: true })) };
     let open = v1::Open { start: Some(start), stale: query.switch("stale")?, ..open_of(&mut query, headers)? };
     query.finish("pattern, partition and stale")?;
     let (deliveries, _) = Deliveries::open(session, open).await?;

@@ -81,8 +81,10 @@ enum State {
     Opening(Pin<Box<Sleep>>),
     /// Waits for the urgent work, and if necessary until the leaders have said where the acknowledged messages end.
     /// Reads no further request meanwhile.
-    Asking(Pin<Box<dyn Future<Output = Result<Subscription, Refusal>> + Send + Sync>>),
+    Asking(Pin<Box<dyn Future<Output = Result<State, Refusal>> + Send + Sync>>),
     Open(Subscription),
+    /// The only frame of a short list, until the transport takes it.
+    Listed(Option<Bytes>),
 }
 
 impl Session {
@@ -142,18 +144,23 @@ impl Session {
             if vbuckets.iter().any(|id| session.is_cut_from(*id)) {
                 return Err(session.refuse_read());
             }
+            if let Some(selection) = open.selection(vbuckets.len())
+                && let Some(frame) = session.worker.short_list(&vbuckets, selection).await?
+            {
+                return Ok(State::Listed(Some(frame)));
+            }
             let ends = session.worker.ends(&vbuckets).await?;
             session.open_after(open, ends, &agent, charge)
         };
         Ok(State::Asking(Box::pin(opening.fuse())))
     }
 
-    fn open_after(&self, open: Open, ends: Ends, agent: &str, charge: Charge) -> Result<Subscription, Refusal> {
+    fn open_after(&self, open: Open, ends: Ends, agent: &str, charge: Charge) -> Result<State, Refusal> {
         let prefix = common_prefix(&open.patterns);
         let start = open.start.as_ref().and_then(|start| start.start.as_ref());
         let first_frames = matches!(start, Some(Start::Earliest(_) | Start::Latest(_))).then(Bulk::default);
         let id = self.worker.open_subscription(Some(self.connection), open, ends, agent)?;
-        Ok(Subscription {
+        Ok(State::Open(Subscription {
             worker: self.worker.clone(),
             id,
             _charge: charge,
@@ -161,7 +168,7 @@ impl Session {
             may_return: false,
             first_frames,
             deadline: Some(Box::pin(tokio::time::sleep(READY_TIMEOUT))),
-        })
+        }))
     }
 }
 
@@ -243,10 +250,11 @@ impl<R: Requests> SubscribeCall<R> {
                 })
             }
             State::Asking(opening) => {
-                let subscription = ready!(opening.as_mut().poll(cx))?;
-                self.enter(State::Open(subscription));
+                let opened = ready!(opening.as_mut().poll(cx))?;
+                self.enter(opened);
                 self.poll_next(cx)
             }
+            State::Listed(frame) => Poll::Ready(frame.take().map(Ok)),
             State::Opening(deadline) => {
                 ready!(deadline.as_mut().poll(cx));
                 let reason = format!("no subscription was opened within {} s", OPEN_TIMEOUT.as_secs());
@@ -267,7 +275,7 @@ impl<R: Requests> SubscribeCall<R> {
     /// Reads and handles the requests of the client.
     fn read(&mut self, cx: &mut Context<'_>) -> Result<(), Refusal> {
         for _ in 0..TURN_REQUESTS_MAX {
-            if self.is_half_closed || matches!(self.state, State::Asking(_)) {
+            if self.is_half_closed || matches!(self.state, State::Asking(_) | State::Listed(_)) {
                 return Ok(());
             }
             let Poll::Ready(message) = self.requests.poll_next_unpin(cx) else { return Ok(()) };
@@ -275,7 +283,7 @@ impl<R: Requests> SubscribeCall<R> {
                 self.is_half_closed = true;
                 return match self.state {
                     State::Opening(_) => Err(violation("the stream ended without opening a subscription")),
-                    State::Asking(_) | State::Open(_) => Ok(()),
+                    State::Asking(_) | State::Open(_) | State::Listed(_) => Ok(()),
                 };
             };
             if message.len() > SUBSCRIBE_REQUEST_BYTES_MAX {
@@ -318,7 +326,7 @@ impl<R: Requests> SubscribeCall<R> {
             }
             (State::Open(_), Some(Request::Open(_))) => Err(violation("the subscription is open already")),
             (State::Open(_), None) => Err(violation("a request holds nothing")),
-            (State::Asking(_), _) => unreachable!("a call reads no request while it asks the leaders"),
+            (State::Asking(_) | State::Listed(_), _) => unreachable!("a call without a subscription reads one request"),
         }
     }
 }

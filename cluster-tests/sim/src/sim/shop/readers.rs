@@ -34,6 +34,8 @@ pub(super) struct Read {
 enum Stage {
     /// The request with this number is on its way to the leaders.
     Asking(usize),
+    /// The same for the request of a short list.
+    Listing(usize),
     /// A read of all keys collects the values of its subscription.
     Collecting(ReaderId, BTreeMap<Bytes, Message>),
 }
@@ -58,20 +60,22 @@ impl World {
             return;
         }
         let key = self.shop.rng.chance(700).then(|| key(self.shop.rng.below(KEYS)));
-        let (request, push) = match &key {
-            Some(key) => read::value(Bytes::new(), key.clone()).unwrap(),
-            None => read::ends(self.vbuckets, &all_values().current_vbuckets(self.vbuckets).unwrap()),
-        };
         let number = usize::try_from(self.worker_mut(to.0).next()).unwrap();
+        let vbuckets = all_values().current_vbuckets(self.vbuckets).unwrap();
+        let ends = || read::ends(self.vbuckets, &vbuckets);
+        let ((request, push), stage) = match &key {
+            Some(key) => (read::value(Bytes::new(), key.clone()).unwrap(), Stage::Asking(number)),
+            None if number.is_multiple_of(2) => (ends(), Stage::Asking(number)),
+            None => (read::list(ends(), all_values().selection(vbuckets.len()).unwrap()), Stage::Listing(number)),
+        };
         let until = self.now().plus(self.shop.rng.around(PATIENCE / 2));
-        let stage = Stage::Asking(number);
         self.shop.reads.push(Read { to, until, floors: self.shop.linearizable.floors(), key, stage });
         self.push_at(to.0, request, push, Caller::Workload(number));
     }
 
     /// The read that waits for the request with this number.
     pub(in crate::sim) fn read_of(&self, at: WorkerId, number: usize) -> Option<usize> {
-        let is_it = |read: &Read| matches!(read.stage, Stage::Asking(asked) if asked == number);
+        let is_it = |read: &Read| matches!(read.stage, Stage::Asking(asked) | Stage::Listing(asked) if asked == number);
         self.shop.reads.iter().position(|read| read.to == (at, self.nodes[at.node].life) && is_it(read))
     }
 
@@ -87,6 +91,12 @@ impl World {
         if let Some(key) = &read.key {
             let found = ValueResponse::decode(outcome.into_value()?.unwrap_or_default()).unwrap().value;
             self.check_read(&read.floors, key, found.as_ref());
+        } else if let Stage::Listing(_) = read.stage {
+            let Some(lists) = outcome.into_list()? else { return Ok(()) };
+            let frame = self.worker_mut(read.to.0).core.shard.delivery().frame_of_list(&lists);
+            let mut values = BTreeMap::new();
+            assert!(collect(frame, &mut values), "a short list has no end");
+            (0..KEYS).map(key).for_each(|key| self.check_read(&read.floors, &key, values.get(&key)));
         } else {
             let ends = outcome.into_ends()?;
             let reader = self.act(read.to.0, |shard, out, _| shard.open_subscription_after(all_values(), ends, out))?;
@@ -134,7 +144,7 @@ fn key(number: u64) -> Bytes {
 }
 
 fn all_values() -> v1::Open {
-    let start = v1::Start { start: Some(Start::Latest(v1::Latest { all_keys: true })) };
+    let start = v1::Start { start: Some(Start::Latest(v1::Latest { all_keys: true, only_values: true })) };
     v1::Open { patterns: vec![format!("{VALUES}*").into()], start: Some(start), ..v1::Open::default() }
 }
 

@@ -8,6 +8,7 @@
 //!    one of these members, so it had not begun to lead then.
 //!
 //! The answer is a retained value, or that log end. With the log ends, another node waits until its own copy is as new.
+//! A read with a selection gets the matching values instead of the ends, if they are few.
 //!
 //! **Invariant:** no clock decides whether a read is current. A leader that is cut off gets no confirmation, and refuses.
 //!
@@ -15,8 +16,11 @@
 
 mod confirmations;
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use broky_delivery::short_list;
+use broky_proto::data_v1::Selection;
 use broky_proto::id::{Epoch, MapVersion, Member, Offset, VBucketId};
 use broky_proto::planted::Bug;
 use broky_proto::time::{PushTime, Timestamp};
@@ -66,6 +70,7 @@ struct Read {
     ticket: Ticket,
     request: Bytes,
     wants_ends: bool,
+    selection: Option<Arc<Selection>>,
     /// The first round of pings after the arrival.
     round: PingRound,
     deadline: Timestamp,
@@ -78,7 +83,7 @@ struct Read {
 }
 
 /// One unanswered message of a read.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 struct Question {
     entry: Entry,
     vbucket: VBucketId,
@@ -132,6 +137,7 @@ impl Leader<'_> {
             ticket,
             request: request.clone(),
             wants_ends: push.want_positions,
+            selection: push.selection.clone(),
             round: self.leading.reads.confirmations.next_round(),
             deadline: self.now.plus(PATIENCE),
             cluster_ns: now.cluster_ns,
@@ -151,7 +157,7 @@ impl Leader<'_> {
         let mut awaited = Vec::new();
         let mut has_told_ends = false;
         for mut read in waiting.extract_if(.., |read| self.advance_read(read, &mut awaited)) {
-            has_told_ends |= read.wants_ends;
+            has_told_ends |= read.wants_ends && read.selection.is_none();
             read.outcome.exceptions.sort_unstable_by_key(|exception| exception.index);
             out.replies.push(Reply { ticket: read.ticket, outcome: read.outcome });
         }
@@ -183,8 +189,10 @@ impl Leader<'_> {
     fn review_questions(&self, read: &mut Read) {
         let mut open = std::mem::take(&mut read.open);
         let mut awaited = Vec::new();
+        let mut listed = Vec::new();
         open.retain(|question| {
             match self.is_current(question, read.round, &mut awaited) {
+                Ok(true) if read.selection.is_some() => listed.push(*question),
                 Ok(true) => self.answer_question(question, read),
                 Ok(false) if self.now < read.deadline => return true,
                 Ok(false) => reject(&mut read.outcome, &question.entry, UNCONFIRMED),
@@ -192,6 +200,7 @@ impl Leader<'_> {
             }
             false
         });
+        self.answer_list(&listed, read);
         read.open = open;
         read.awaited = (self.cluster.version, awaited);
     }
@@ -215,6 +224,19 @@ impl Leader<'_> {
             }
         }
         Ok(is_confirmed && self.feed.view(question.vbucket).log().end() >= question.end)
+    }
+
+    /// Gives the first question the values of all. When they are no short list, it gets its end instead.
+    fn answer_list(&self, questions: &[Question], read: &mut Read) {
+        let Some((first, selection)) = questions.first().zip(read.selection.as_deref()) else { return };
+        let vbuckets: Vec<_> = questions.iter().map(|question| question.vbucket).collect();
+        match short_list(self.retained, selection, (self.config.vbuckets, &vbuckets), read.cluster_ns) {
+            None => self.answer_question(first, read),
+            Some(values) if values.is_empty() => {}
+            Some(values) => {
+                read.outcome.exceptions.push(Exception { index: first.entry.index, kind: ExceptionKind::Found(values) })
+            }
+        }
     }
 
     fn answer_question(&self, &Question { entry, vbucket, epoch, end }: &Question, read: &mut Read) {
