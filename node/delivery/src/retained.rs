@@ -293,7 +293,7 @@ impl Retained {
         prefix: &'a [u8],
     ) -> impl Iterator<Item = (&'a [u8], &'a [u8], &'a Bytes)> {
         self.vbuckets.at(vbucket).as_deref().into_iter().flat_map(move |values| {
-            let values = values.from_name(&self.table, (prefix, &[]));
+            let values = values.starting_at(&self.table, (prefix, &[]));
             let found = values.take_while(|value| value.key_partition().starts_with(prefix));
             found.map(|value| (value.key_partition(), value.key(), &value.stored))
         })
@@ -348,11 +348,11 @@ impl Retained {
         keys: &'a KeyRange,
     ) -> impl Iterator<Item = (impl FnOnce() -> KeyPlace, Location)> {
         self.vbuckets.at(vbucket).as_deref().into_iter().flat_map(move |values| {
-            let from = |name| values.from_name(&self.table, name);
+            let from = |name| values.starting_at(&self.table, name);
             let after_last = match &keys.end {
                 Some(end) => from((key_partition, end)).next().map(Value::location),
                 None => {
-                    values.from_name(&self.table, (&[key_partition, &[0]].concat(), &[])).next().map(Value::location)
+                    values.starting_at(&self.table, (&[key_partition, &[0]].concat(), &[])).next().map(Value::location)
                 }
             };
             let found = from((key_partition, keys.first.key())).take_while(move |it| Some(it.location()) != after_last);

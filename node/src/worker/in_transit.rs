@@ -2,9 +2,12 @@
 
 use std::sync::Arc;
 
+use tokio::sync::Semaphore;
+
 use broky_net::http2::WindowBudget;
 
 use super::bulk::SmallTraffic;
+use super::lists::LISTS_MAX;
 use super::openings::Openings;
 
 /// The limits are those of the node, so more workers need no more memory.
@@ -14,6 +17,8 @@ pub(crate) struct InTransit {
     pub(super) windows: WindowBudget,
     pub(super) small_traffic: SmallTraffic,
     pub(super) openings: Arc<Openings>,
+    /// Has a permit for each further short list.
+    pub(super) lists: Arc<Semaphore>,
 }
 
 impl InTransit {
@@ -23,6 +28,7 @@ impl InTransit {
         Self {
             windows: WindowBudget::new(memory_bytes / 8),
             openings: Arc::new(Openings::new(small_traffic.clone())),
+            lists: Arc::new(Semaphore::new(LISTS_MAX)),
             small_traffic,
         }
     }

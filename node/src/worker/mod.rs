@@ -26,6 +26,7 @@ mod inbox;
 mod inboxes;
 mod label;
 mod life;
+mod lists;
 mod load;
 mod logins;
 mod maps;
@@ -121,6 +122,7 @@ struct Worker {
     replies: Replies,
     resumes: Arc<Resumes>,
     openings: Arc<Openings>,
+    lists: Arc<tokio::sync::Semaphore>,
     peers: Arc<Peers>,
     replication: Replication,
     forwards: Forwards,
@@ -153,6 +155,7 @@ impl Worker {
             replies: Replies::default(),
             resumes: Resumes::new(),
             openings: config.in_transit.openings.clone(),
+            lists: config.in_transit.lists.clone(),
             peers,
             replication: Replication::default(),
             forwards: Forwards::default(),

@@ -6,7 +6,6 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use broky_host::worker::{RequestId, Steps, scan_for_owner};
-use broky_proto::data_v1::Selection;
 use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, ProducerId, Sequence, VBucketId};
 use broky_proto::read;
@@ -186,21 +185,7 @@ impl Worker {
         self.read(self.request_for_ends(vbuckets)).await?.into_ends()
     }
 
-    /// Asks the leaders of these vbuckets for a short list. Returns its frame, or `None` when the list needs a subscription.
-    pub(super) async fn short_list(
-        self: &Arc<Self>,
-        vbuckets: &[VBucketId],
-        selection: Selection,
-    ) -> Result<Option<Bytes>, Refusal> {
-        // A subscription needs less room, because its values come as the client reads them.
-        let Ok(_charge) = self.clients.account.take(Purpose::Answer, read::LIST_BYTES_MAX as usize) else {
-            return Ok(None);
-        };
-        let lists = self.read(read::list(self.request_for_ends(vbuckets), selection)).await?.into_list()?;
-        Ok(lists.map(|lists| self.shard.read().delivery().frame_of_list(&lists)))
-    }
-
-    fn request_for_ends(&self, vbuckets: &[VBucketId]) -> (Bytes, Push) {
+    pub(super) fn request_for_ends(&self, vbuckets: &[VBucketId]) -> (Bytes, Push) {
         let count = self.shard.read().config().vbuckets;
         let build = || read::ends(count, vbuckets);
         let is_all = count.iter().eq(vbuckets.iter().copied());

@@ -37,7 +37,7 @@ impl LogValues {
     }
 
     /// The values from a name on, ascending.
-    pub(super) fn from_name<'a>(&'a self, table: &'a Table, first: Name<'a>) -> impl Iterator<Item = &'a Value> {
+    pub(super) fn starting_at<'a>(&'a self, table: &'a Table, first: Name<'a>) -> impl Iterator<Item = &'a Value> {
         let slots = &table.slots;
         self.by_name.from(move |id| slots.at(id).name() < first).map(|id| slots.at(id))
     }
