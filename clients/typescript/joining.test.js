@@ -41,14 +41,16 @@ function pushAll(client, keys) {
 /** A server whose pushes succeed, and the `sec-fetch-mode` of each. Only fetch sends that header. */
 async function startRecorder(t) {
   const modes = [];
+  const ports = new Set();
   const server = createServer((request, response) => {
     if (request.url.startsWith("/moved/")) return response.writeHead(307, { location: request.url.slice(6) }).end();
+    ports.add(request.socket.remotePort);
     modes.push(request.headers["sec-fetch-mode"]);
     response.end(JSON.stringify([COMMITTED]));
   }).listen(0, "127.0.0.1").unref();
   await once(server, "listening");
   t.after(() => server.closeAllConnections());
-  return { url: `http://127.0.0.1:${server.address().port}`, modes };
+  return { url: `http://127.0.0.1:${server.address().port}`, modes, ports };
 }
 
 test("a call bypasses fetch, unless the program wraps it, observes it or gives it settings", async (t) => {
@@ -73,6 +75,12 @@ test("a call bypasses fetch, unless the program wraps it, observes it or gives i
 
   await client.push("a", "");
   assert.deepEqual(modes, [undefined, "cors", "cors", "cors", undefined]);
+});
+
+test("the clients of a process share their connections", async (t) => {
+  const { url, ports } = await startRecorder(t);
+  for (let count = 0; count < 20; count++) await connect({ servers: url }).push("a", "");
+  assert.ok(ports.size <= 2, `${ports.size} connections`);
 });
 
 test("a call follows a redirect", async (t) => {

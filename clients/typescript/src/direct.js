@@ -6,18 +6,21 @@ import { joinedBytes } from "./attempt.js";
 
 export const IDLE_MS = 4000; // as in Node's fetch
 
+/** @type {unknown} */
+let sharedAgent; // like the connections of fetch, those of the agent serve all clients of the process
+
 /** Replaces fetch for `http:` URLs, while that makes no difference to the program. */
 export class Direct {
   #http = /** @type {any} */ (globalThis).process?.getBuiltinModule?.("node:http");
   #observers = /** @type {any} */ (globalThis).process?.getBuiltinModule?.("node:diagnostics_channel")?.channel("undici:request:create");
-  #agent = this.#http && new this.#http.Agent({ keepAlive: true, timeout: IDLE_MS });
+  #wasRedirected = false;
 
   /**
    * False in a browser, and when the program has wrapped fetch, observes it, or has given it settings.
    * @param {string} url
    */
   takes(url) {
-    if (!this.#agent || !url.startsWith("http:") || this.#observers?.hasSubscribers) return false;
+    if (!this.#http || this.#wasRedirected || !url.startsWith("http:") || this.#observers?.hasSubscribers) return false;
     const global = /** @type {any} */ (globalThis);
     const shared = global[Symbol.for("undici.globalDispatcher.2")] ?? global[Symbol.for("undici.globalDispatcher.1")];
     const options = shared ? settingsOf(shared)?.options : {};
@@ -34,10 +37,11 @@ export class Direct {
    * @returns {Promise<Answer | undefined>}
    */
   async send(url, init, onHead, onProgress) {
-    const incoming = await responseOf(this.#http, this.#agent, url, init);
+    sharedAgent ??= new this.#http.Agent({ keepAlive: true, timeout: IDLE_MS });
+    const incoming = await responseOf(this.#http, sharedAgent, url, init);
     if (incoming.headers.location) {
       incoming.destroy();
-      this.#agent = undefined;
+      this.#wasRedirected = true;
       return undefined;
     }
     onHead();
@@ -45,7 +49,8 @@ export class Direct {
     /** @type {Uint8Array[]} */
     const chunks = [];
     await new Promise((resolve, reject) => {
-      incoming.on("end", resolve).on("error", reject).on("data", (/** @type {Uint8Array} */ chunk) => {
+      incoming.on("error", (/** @type {Error} */ error) => reject(init.signal?.reason ?? error));
+      incoming.on("end", resolve).on("data", (/** @type {Uint8Array} */ chunk) => {
         chunks.push(chunk);
         onProgress();
       });
