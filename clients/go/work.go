@@ -155,6 +155,7 @@ type worker struct {
 	busy       atomic.Int64 // unsettled jobs; only run adds any
 	handled    atomic.Int64 // all jobs so far whose handlers have ended
 	settled    atomic.Int64 // those of them whose places are free again
+	slow       int64        // the settlements for which a take has waited in vain; only run uses this
 	overdue    atomic.Int64 // handlers that still run after their time limit
 	freed      alarm        // rings when busy or overdue falls
 	isEnding   atomic.Bool
@@ -206,9 +207,11 @@ func (w *worker) awaitPlace(ctx context.Context) bool {
 // awaitSettlements waits briefly for the places of the jobs that are being settled, because a take costs far more than a job.
 func (w *worker) awaitSettlements(ctx context.Context) {
 	until := time.Now().Add(joinWait)
-	for handled := w.handled.Load(); w.settled.Load() < handled; {
+	handled := w.handled.Load()
+	w.slow = min(w.slow, max(handled-w.settled.Load(), 0))
+	for w.settled.Load()+w.slow < handled {
 		if left := time.Until(until); left <= 0 || !w.freed.wait(ctx, left) {
-			return
+			w.slow = max(handled-w.settled.Load(), 0)
 		}
 	}
 }
