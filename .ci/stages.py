@@ -366,7 +366,8 @@ TABLE = [
           scripts/bench/groups --binary {BROKY} --old {OLD} --runs 1 --values 10000
           scripts/bench/jobs --binary {BROKY} --old {OLD} --quick
           scripts/bench/python --binary {BROKY} --runs 1
-          scripts/bench/languages --binary {BROKY} --turns 1
+          scripts/bench/matrix --binary {BROKY} --quick --shapes one,tls
+          scripts/bench/matrix --binary {BROKY} --turns 1 --seconds 0.02 --shapes three,nine --interfaces go --works request
           scripts/bench/tasks --binary {BROKY} --runs 1 --tasks 100
           scripts/bench/channels --binary {BROKY} --runs 1
           scripts/bench/reads --binary {BROKY} --calls 500
@@ -382,7 +383,8 @@ TABLE = [
           scripts/bench/compare --broky {BROKY} --quick --rows 1-1-128 --quiet-wait 0 --retries 0 --report-only --out target/ci/compare.json
           scripts/bench/plot target/ci/compare.json --out target/ci/compare.svg""",
           needs=("build-release", "build-fast-wheel", "build-old", "build-harness"),
-          tools=("linux", "root", "nats", "valkey", "bench", "bench-peers", "valgrind", "languages", "grpc-go", "nats-go", "node-redis")),
+          tools=("linux", "root", "nats", "valkey", "bench", "bench-peers", "valgrind", "languages", "grpc-go", "nats-go", "node-redis",
+                 "redigo", "paho-go")),
     Stage("retries", LONG, STRAINS, "retry keys at the full rate of stock gRPC for five minutes, and a million producers",
           f"scripts/check retries --binary {BROKY}", needs=("build-release",), tools=("linux", "clients", "languages", "grpc-go", "nats-go")),
     Stage("crowd", LONG, MEASURES, "10,000 idle groups: their memory, their failover, and their cost for other pushes",

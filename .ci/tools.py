@@ -254,6 +254,9 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     "grpc-java": partial(debian, grpc_java_plugin="protobuf-compiler-grpc-java-plugin protobuf-compiler default-jdk-headless libgrpc-java"
                          " libnetty-java libperfmark-java libprotobuf-java"),
     "nats-go": lambda: None if Path("/usr/share/gocode/src/github.com/nats-io/nats.go").is_dir() else apt("golang-github-nats-io-go-nats-dev"),
+    "redigo": lambda: None if Path("/usr/share/gocode/src/github.com/gomodule/redigo").is_dir() else apt("golang-github-gomodule-redigo-dev"),
+    "paho-go": lambda: (None if Path("/usr/share/gocode/src/github.com/eclipse/paho.mqtt.golang").is_dir()
+                        else apt("golang-github-eclipse-paho.mqtt.golang-dev")),
     "node-redis": lambda: None if Path("/usr/share/nodejs/redis").is_dir() else apt("node-redis"),
     "jq": partial(debian, jq="jq"),
     "curl": partial(debian, curl="curl"),

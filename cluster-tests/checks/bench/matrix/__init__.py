@@ -1,0 +1,1 @@
+"""The benchmark of each work through each interface, beside the best peer."""

@@ -1,0 +1,1 @@
+"""The load of the matrix in Python, with a module for each client."""
