@@ -316,6 +316,10 @@ fn crowd_of_calls_for_a_group_with_many_patterns_takes_many_steps() {
     let mut driver = Driver::with_jobs(Message::default());
     let patterns = (0..1_024).map(|number| format!("a.{number}").into()).collect();
     let first = driver.change("wide", GroupAction::Create, patterns);
+    for _ in 0..10 {
+        driver.run();
+        driver.pass(SECOND / 100);
+    }
     driver.answer(first).unwrap();
 
     let calls = [(); 28].map(|()| driver.change("wide", GroupAction::Create, Vec::new()));
