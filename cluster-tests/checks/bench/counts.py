@@ -60,10 +60,10 @@ RECORDED: dict[tuple[str, str, str], tuple[float, ...]] = {
     ("1x7", "alone", "nodes"): (25_700, 7, 6.1, 16.3),
     ("3x1", "alone", "leader"): (37_800, 8, 12.2, 30),
     ("3x1", "alone", "follower"): (12_800, 2, 6.2, 10),
-    ("1x1", "calls", "enqueue"): (162_000,),
-    ("1x1", "calls", "take"): (281_000,),
+    ("1x1", "calls", "enqueue"): (146_000,),
+    ("1x1", "calls", "take"): (245_000,),
     ("1x1", "calls", "request"): (128_000,),
-    ("1x1", "calls", "list"): (2_200_000,),
+    ("1x1", "calls", "list"): (660_000,),
 }
 ALLOCATOR = re.compile(r"mi_((malloc|zalloc|realloc)(_aligned)?|w[mz]alloc_small)")
 TASK = re.compile(r"<broky_node::threads::tasks::Tasks>::run")
