@@ -51,6 +51,8 @@ type membership struct {
 	cutAt     atomic.Pointer[time.Time] // when the worker has last found no room for its stream
 	mutex     sync.Mutex
 	streams   []*joinStream // oldest first
+
+	confirmsGaps atomic.Bool // whether the nodes know this parameter of a take
 }
 
 type joinStream struct {
@@ -267,6 +269,7 @@ func (m *membership) read(ctx context.Context, stream *joinStream, server, token
 			refusal
 			Type          string `json:"type"`
 			AckDeadlineMs int64  `json:"ack_deadline_ms"`
+			ConfirmGaps   bool   `json:"confirm_gaps"`
 		}
 		if err := lines.Decode(&event); err != nil {
 			return unreachable(server, err)
@@ -278,6 +281,7 @@ func (m *membership) read(ctx context.Context, stream *joinStream, server, token
 		case "joined":
 			stream.isConfirmed.Store(true)
 			m.closeOlder(stream)
+			m.confirmsGaps.Store(event.ConfirmGaps)
 			m.hasJoined.Store(true)
 			m.onJoin(time.Duration(event.AckDeadlineMs) * time.Millisecond)
 			m.tried.ring()

@@ -247,6 +247,7 @@ func (w *worker) take(ctx context.Context) error {
 	member := w.membership.member()
 	if member != "" {
 		q.set("member", member).set("name", w.membership.name).set("sequence", w.sequence)
+		q.set("confirm_gaps", w.membership.confirmsGaps.Load())
 		poll.onHead = func() { w.leases.arriving.Store(w.sequence) }
 		defer w.leases.arriving.Store(0)
 	}
@@ -255,9 +256,9 @@ func (w *worker) take(ctx context.Context) error {
 	}
 	if len(taken.Jobs) > 0 {
 		w.leases.setDeadline(time.Duration(taken.AckDeadlineMs) * time.Millisecond)
-		if member != "" {
-			w.sequence++
-		}
+	}
+	if member != "" && len(taken.Jobs)+len(taken.Gaps) > 0 {
+		w.sequence++
 	}
 	limit := time.Duration(taken.TimeLimitMs) * time.Millisecond
 	for _, it := range taken.Jobs {

@@ -29,6 +29,7 @@ export class Membership {
 
   /** @type {string | undefined} */
   member; // set by the first join, which a proxy can prevent
+  confirmGaps = false; // whether the nodes know this parameter of a take
   #link;
   #queue;
   #query;
@@ -206,6 +207,7 @@ export class Membership {
           if (event.type !== "joined") continue;
           for (const older of this.#streams.splice(0, this.#streams.indexOf(stream))) older.abort();
           this.member = this.#query.member;
+          this.confirmGaps = Boolean(event.confirm_gaps);
           this.#onJoin(event.ack_deadline_ms);
           this.#onTried();
         }

@@ -129,13 +129,13 @@ export class Worker {
   /** @param {number} max */
   async #take(max) {
     const { name, signal, onGap } = this.#options;
-    const { member } = this.#membership;
+    const { member, confirmGaps } = this.#membership;
     const sequence = member ? this.#sequence : undefined;
     const waitMs = this.#membership.isAbsent() ? TICK_MS : POLL_MS;
     /** @type {Call} */
     const call = {
       path: `${this.#queue}take`,
-      query: { max, waitMs, member, sequence, name: member && name },
+      query: { max, waitMs, member, sequence, confirmGaps: confirmGaps || undefined, name: member && name },
       waitMs,
       isTake: true,
       // An aborted poll could lose an answer on its way, whose jobs would then wait for the end of the worker.
@@ -145,10 +145,8 @@ export class Worker {
     };
     const taken = await this.#link.request(call, resultOf).finally(() => (this.#leases.arriving = undefined));
     const { jobs, gaps, ack_deadline_ms, time_limit_ms = 0 } = taken;
-    if (jobs.length > 0) {
-      if (member) this.#sequence++;
-      this.#leases.setDeadline(ack_deadline_ms);
-    }
+    if (member && jobs.length + gaps.length > 0) this.#sequence++;
+    if (jobs.length > 0) this.#leases.setDeadline(ack_deadline_ms);
     for (const { receipt, ...fields } of jobs) {
       const running = this.#runJob(fields, receipt, time_limit_ms).finally(() => {
         this.#running.delete(running);

@@ -64,6 +64,9 @@ pub struct SubscribeRequest {
     /// most batches then have a `token_suffix` instead of a `resume_token`
     #[prost(bool, tag = "7")]
     pub short_tokens: bool,
+    /// instead of `start`: the messages in memory from this `time_ms` on
+    #[prost(int64, tag = "8")]
+    pub since_ms: i64,
 }
 /// Nested message and enum types in `SubscribeRequest`.
 pub mod subscribe_request {
@@ -165,6 +168,82 @@ pub struct GetRequest {
     pub key_partition: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
+pub struct EnqueueRequest {
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub payload: ::prost::bytes::Bytes,
+    /// as in a push
+    #[prost(string, tag = "3")]
+    pub retry_key: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub key_partition: ::prost::alloc::string::String,
+    #[prost(map = "string, bytes", tag = "5")]
+    pub headers: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::bytes::Bytes,
+    >,
+    /// creates a missing group as a queue
+    #[prost(bool, tag = "6")]
+    pub create_queue: bool,
+    #[prost(uint32, tag = "7")]
+    pub ttl_ms: u32,
+    /// the job waits so long,
+    #[prost(uint64, tag = "8")]
+    pub delay_ms: u64,
+    /// or until this time in Unix milliseconds
+    #[prost(uint64, tag = "9")]
+    pub due_ms: u64,
+    /// 0 to 9; the highest goes first
+    #[prost(uint32, tag = "10")]
+    pub priority: u32,
+    /// while a job with this name waits or runs, the new one is ignored,
+    #[prost(string, tag = "11")]
+    pub name: ::prost::alloc::string::String,
+    /// or replaces it
+    #[prost(bool, tag = "12")]
+    pub replace: bool,
+    /// the name stays in use for this time, even after the job is done
+    #[prost(uint32, tag = "13")]
+    pub window_ms: u32,
+    /// with a name: repeats the job at this interval,
+    #[prost(uint64, tag = "14")]
+    pub every_ms: u64,
+    /// or by a cron expression
+    #[prost(string, tag = "15")]
+    pub cron: ::prost::alloc::string::String,
+    /// for `cron`, such as Europe/Berlin; default: UTC
+    #[prost(string, tag = "16")]
+    pub zone: ::prost::alloc::string::String,
+    /// default: the group's name
+    #[prost(string, tag = "17")]
+    pub key: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelRequest {
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// as in a push
+    #[prost(string, tag = "3")]
+    pub retry_key: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobResponse {
+    /// ADDED, IGNORED or REPLACED; CANCELLED, STOPPED, RUNNING or MISSING
+    #[prost(string, tag = "1")]
+    pub outcome: ::prost::alloc::string::String,
+    /// of the job that has the name, or else of the new one
+    #[prost(string, tag = "2")]
+    pub id: ::prost::alloc::string::String,
+    /// the next runs of a schedule
+    #[prost(uint64, repeated, tag = "3")]
+    pub next_due_ms: ::prost::alloc::vec::Vec<u64>,
+    #[prost(string, tag = "4")]
+    pub warning: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TakeRequest {
     /// each message goes to one of the group's workers
     #[prost(string, tag = "1")]
@@ -187,6 +266,9 @@ pub struct TakeRequest {
     /// the most jobs; default: 1
     #[prost(uint32, tag = "6")]
     pub max: u32,
+    /// creates a missing group as a queue, which needs no pattern
+    #[prost(bool, tag = "7")]
+    pub create_queue: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Jobs {
@@ -210,8 +292,11 @@ pub struct Job {
     /// 1 for the first delivery
     #[prost(uint32, tag = "3")]
     pub attempt: u32,
+    /// from the enqueue
+    #[prost(string, tag = "4")]
+    pub name: ::prost::alloc::string::String,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SettleRequest {
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
@@ -228,6 +313,9 @@ pub struct SettleRequest {
     /// with NACK or DEAD_LETTER: for operators
     #[prost(string, tag = "6")]
     pub error: ::prost::alloc::string::String,
+    /// up to 1,024; they need neither a group nor receipts
+    #[prost(message, repeated, tag = "7")]
+    pub replies: ::prost::alloc::vec::Vec<Reply>,
 }
 /// Nested message and enum types in `SettleRequest`.
 pub mod settle_request {
@@ -282,6 +370,39 @@ pub struct SettleResponse {
     /// receipts that were used before, or are late; the others are applied
     #[prost(string, repeated, tag = "1")]
     pub stale: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RequestMessage {
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub payload: ::prost::bytes::Bytes,
+    #[prost(string, tag = "4")]
+    pub key_partition: ::prost::alloc::string::String,
+    #[prost(map = "string, bytes", tag = "5")]
+    pub headers: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::bytes::Bytes,
+    >,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RequestResponse {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub payload: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Reply {
+    /// the headers of the request; a message that is no request gets no reply
+    #[prost(map = "string, bytes", tag = "1")]
+    pub to: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::bytes::Bytes,
+    >,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub payload: ::prost::bytes::Bytes,
+    /// instead of a payload: the request fails with the status ABORTED and this text
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
 }
 /// Generated client implementations.
 #[cfg(feature = "tonic")]
@@ -464,6 +585,48 @@ pub mod pub_sub_client {
                 .insert(GrpcMethod::new("broky.pubsub.v1.PubSub", "Get"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn enqueue(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EnqueueRequest>,
+        ) -> std::result::Result<tonic::Response<super::JobResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/broky.pubsub.v1.PubSub/Enqueue",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("broky.pubsub.v1.PubSub", "Enqueue"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn cancel(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CancelRequest>,
+        ) -> std::result::Result<tonic::Response<super::JobResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/broky.pubsub.v1.PubSub/Cancel",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("broky.pubsub.v1.PubSub", "Cancel"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn take(
             &mut self,
             request: impl tonic::IntoRequest<super::TakeRequest>,
@@ -506,6 +669,30 @@ pub mod pub_sub_client {
                 .insert(GrpcMethod::new("broky.pubsub.v1.PubSub", "Settle"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn request(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RequestMessage>,
+        ) -> std::result::Result<
+            tonic::Response<super::RequestResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/broky.pubsub.v1.PubSub/Request",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("broky.pubsub.v1.PubSub", "Request"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -545,6 +732,14 @@ pub mod pub_sub_server {
             &self,
             request: tonic::Request<super::GetRequest>,
         ) -> std::result::Result<tonic::Response<super::Message>, tonic::Status>;
+        async fn enqueue(
+            &self,
+            request: tonic::Request<super::EnqueueRequest>,
+        ) -> std::result::Result<tonic::Response<super::JobResponse>, tonic::Status>;
+        async fn cancel(
+            &self,
+            request: tonic::Request<super::CancelRequest>,
+        ) -> std::result::Result<tonic::Response<super::JobResponse>, tonic::Status>;
         async fn take(
             &self,
             request: tonic::Request<super::TakeRequest>,
@@ -553,6 +748,10 @@ pub mod pub_sub_server {
             &self,
             request: tonic::Request<super::SettleRequest>,
         ) -> std::result::Result<tonic::Response<super::SettleResponse>, tonic::Status>;
+        async fn request(
+            &self,
+            request: tonic::Request<super::RequestMessage>,
+        ) -> std::result::Result<tonic::Response<super::RequestResponse>, tonic::Status>;
     }
     /// Any node takes any call. After the status UNAVAILABLE, repeat the call.
     #[derive(Debug)]
@@ -806,6 +1005,92 @@ pub mod pub_sub_server {
                     };
                     Box::pin(fut)
                 }
+                "/broky.pubsub.v1.PubSub/Enqueue" => {
+                    #[allow(non_camel_case_types)]
+                    struct EnqueueSvc<T: PubSub>(pub Arc<T>);
+                    impl<T: PubSub> tonic::server::UnaryService<super::EnqueueRequest>
+                    for EnqueueSvc<T> {
+                        type Response = super::JobResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::EnqueueRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as PubSub>::enqueue(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = EnqueueSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/broky.pubsub.v1.PubSub/Cancel" => {
+                    #[allow(non_camel_case_types)]
+                    struct CancelSvc<T: PubSub>(pub Arc<T>);
+                    impl<T: PubSub> tonic::server::UnaryService<super::CancelRequest>
+                    for CancelSvc<T> {
+                        type Response = super::JobResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CancelRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as PubSub>::cancel(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CancelSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/broky.pubsub.v1.PubSub/Take" => {
                     #[allow(non_camel_case_types)]
                     struct TakeSvc<T: PubSub>(pub Arc<T>);
@@ -877,6 +1162,49 @@ pub mod pub_sub_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SettleSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/broky.pubsub.v1.PubSub/Request" => {
+                    #[allow(non_camel_case_types)]
+                    struct RequestSvc<T: PubSub>(pub Arc<T>);
+                    impl<T: PubSub> tonic::server::UnaryService<super::RequestMessage>
+                    for RequestSvc<T> {
+                        type Response = super::RequestResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RequestMessage>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as PubSub>::request(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RequestSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -674,6 +674,14 @@ pub struct JobsRequest {
     /// For nodes, around an upgrade from 0.7.0: the `caller_id` that an earlier attempt may have had.
     #[prost(fixed64, tag = "26")]
     pub other_caller_id: u64,
+    /// For a take with `sequence`: the caller raises it also after a response that has only gaps. If not, the notice of such a
+    /// response is lost with the response.
+    #[prost(bool, tag = "27")]
+    pub confirms_gaps: bool,
+    /// For a settlement without an identity: the work is surely done. A late acknowledgement then ends its job, even if that runs
+    /// again. With an identity, this always holds.
+    #[prost(bool, tag = "28")]
+    pub is_sure: bool,
 }
 /// A job to enqueue. It never enters the log, so no subscription and no other group gets it. Its vbucket is 32767.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -964,6 +972,9 @@ pub struct ConsumeResponse {
     /// In the response to a seek or a deletion: the number of jobs that it has dropped.
     #[prost(uint64, tag = "13")]
     pub dropped: u64,
+    /// Messages whose acknowledgement `broky chaos` has lost. When the group delivers them again, pass them to the program.
+    #[prost(message, repeated, tag = "14")]
+    pub unacked: ::prost::alloc::vec::Vec<MessagePlace>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Joined {

@@ -80,16 +80,17 @@ impl Shape {
     pub const CONSUME: Self = Self(&[(1, None, JOIN), (2, None, SETTLE), (4, None, CHANGE), (5, None, JOBS)]);
     /// `broky.v1.CopiesRequest`
     pub const COPIES: Self = Self(&[list(3, List::Patterns)]);
-    /// `broky.pubsub.v1.PushRequest`
+    /// `broky.pubsub.v1.PushRequest`, `EnqueueRequest` and `RequestMessage`
     pub const PUBSUB_PUSH: Self = Self(&[list(5, List::Headers)]);
     /// `broky.pubsub.v1.PushBatchRequest`
     pub const PUBSUB_BATCH: Self = Self(&[(1, Some(List::Messages), Self::PUBSUB_PUSH)]);
-    /// `broky.pubsub.v1.GetRequest`
+    /// `broky.pubsub.v1.GetRequest` and `CancelRequest`
     pub const PUBSUB_GET: Self = FLAT;
     /// `broky.pubsub.v1.TakeRequest`
     pub const PUBSUB_TAKE: Self = Self(&[list(2, List::Patterns), list(3, List::Options)]);
     /// `broky.pubsub.v1.SettleRequest`
-    pub const PUBSUB_SETTLE: Self = Self(&[list(3, List::Receipts)]);
+    pub const PUBSUB_SETTLE: Self =
+        Self(&[list(3, List::Receipts), (7, Some(List::Messages), Shape(&[list(1, List::Headers)]))]);
     /// `broky.pubsub.v1.SubscribeRequest`
     pub const PUBSUB_SUBSCRIBE: Self = Self(&[list(1, List::Patterns), list(4, List::KeyPartitions)]);
 

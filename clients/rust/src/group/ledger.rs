@@ -167,6 +167,11 @@ impl Ledger {
         self.recent.find(id).filter(|it| it.decision != Decision::Ack).into_iter().for_each(|it| it.decision = NACK);
     }
 
+    /// Forgets an acknowledgement that `broky chaos` has lost, so that the application gets the message again.
+    pub(super) fn handle_unacked(&mut self, id: MessageId) {
+        self.recent.find(id).into_iter().for_each(|it| it.decision = NACK);
+    }
+
     /// Forgets all settlements, because after a seek the group delivers settled messages again.
     pub(super) fn handle_seek(&mut self) {
         self.recent = Recent::default();

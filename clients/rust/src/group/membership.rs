@@ -300,6 +300,7 @@ impl Membership {
             *known = Gap { from: known.from.min(gap.from), to: known.to.max(gap.to), ..gap };
         }
         self.handle_recalls(&response.recalled);
+        response.unacked.into_iter().for_each(|id| self.ledger.handle_unacked(id));
         for arrived in response.messages {
             if arrived.is_retried {
                 self.ledger.handle_retried(arrived.id);

@@ -19,6 +19,8 @@ pub(super) struct Response {
     pub(super) gaps: Vec<Gap>,
     /// The messages that the coordinator wants back, or has taken back. They precede `messages`.
     pub(super) recalled: Vec<MessageId>,
+    /// The messages whose acknowledgement `broky chaos` has lost.
+    pub(super) unacked: Vec<MessageId>,
     /// In the first response of a stream: whether the coordinator sends recalls.
     pub(super) sends_recalls: bool,
     /// Confirms that the member has joined, with the coordinator's epoch and the cluster id. Set only in the first
@@ -111,6 +113,7 @@ impl Response {
         Ok(Self {
             messages,
             recalled,
+            unacked: rest.unacked.iter().filter_map(id).collect(),
             sends_recalls,
             gaps: gaps.collect::<Result<_, _>>()?,
             joined: joined.transpose()?,

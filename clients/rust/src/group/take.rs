@@ -64,7 +64,7 @@ impl TakenJob {
         &self.job
     }
 
-    /// Acknowledges the job.
+    /// Acknowledges the job. That ends it also after its deadline.
     pub async fn ack(&self) -> Result<bool, GroupChangeError> {
         self.settle(SettleKind::Ack, Duration::ZERO, "").await
     }
@@ -97,7 +97,7 @@ impl TakenJob {
             delay_ms: millis(delay),
             error: error.to_owned(),
         };
-        let request = JobsRequest { receipts: vec![receipt], ..self.jobs.of_group() };
+        let request = JobsRequest { receipts: vec![receipt], is_sure: true, ..self.jobs.of_group() };
         let (response, _) = self.jobs.ask(JobsAction::Settle, request).await?;
         Ok(response.results().next().ok_or_else(invalid)? == ReceiptResult::Ok)
     }

@@ -159,10 +159,16 @@ impl Group {
         leases::renew_answer(&mut self.life(), now, id, sequence)
     }
 
-    /// Settles a message. The work is done, so a lease that has ended still counts. While the message runs again,
-    /// that needs an identity. Returns whether the message is done now.
-    pub fn ack_lease(&mut self, taker: MemberId, lease: Lease) -> bool {
-        leases::ack(&mut self.life(), taker, lease)
+    /// Whether an earlier coordinator has answered this poll with a job that the group has not read yet.
+    pub(crate) fn has_unread_answer(&mut self, id: MemberId, sequence: u64) -> bool {
+        leases::has_unread_answer(&self.life(), id, sequence)
+    }
+
+    /// Settles a message. The work is done, so a lease that has ended still counts. Returns whether the message is done now.
+    ///
+    /// A handler may have returned early, because it had lost its job. Its worker is not sure then, and ends no later run.
+    pub fn ack_lease(&mut self, lease: Lease, is_sure: bool) -> bool {
+        leases::ack(&mut self.life(), lease, is_sure)
     }
 
     /// Takes a message back. Returns false when the lease has ended.

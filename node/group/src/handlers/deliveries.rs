@@ -120,13 +120,21 @@ fn lease(life: &mut Lifecycle<'_>, now: Timestamp, key: Key<Job>, member: Key<Me
         return answer(life, taken, out);
     }
     count_delivery(life, now, key, member);
-    let [a, b, c, ..] = mix(mix(life.members.epoch().0) ^ life.stats.deliveries).to_le_bytes();
-    let number = u32::from_le_bytes([a, b, c, 1]);
+    let number = lease_number(life, member);
     let until = life.jobs.lease_end(now, key, life.options);
     life.apply(key, Transition::Lease { holder, number, until });
     if let Some(taken) = life.members.add_lease(member, Lease { vbucket, offset, number }, page_bytes, is_alone) {
         answer(life, taken, out);
     }
+}
+
+/// The number of a new lease for a taker's next poll.
+fn lease_number(life: &Lifecycle<'_>, member: Key<Member>) -> u32 {
+    if let Some(poll) = life.members[member].polls().next().filter(|poll| poll.sequence > 0) {
+        return Lease::number_for(poll.member, poll.sequence);
+    }
+    let [a, b, c, ..] = mix(mix(life.members.epoch().0) ^ life.stats.deliveries).to_le_bytes();
+    u32::from_le_bytes([a, b, c, 1])
 }
 
 #[inline(always)]

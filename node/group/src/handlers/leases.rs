@@ -3,7 +3,7 @@
 use broky_proto::time::Timestamp;
 
 use super::{Lifecycle, membership, settlements};
-use crate::jobs::{Exit, Job, Nack, Stage, Transition};
+use crate::jobs::{Exit, Job, Nack, Stage, State, Transition};
 use crate::members::{ANONYMOUS, JoinError, Lease, Member, MemberId, Poll};
 use crate::pool::Key;
 use crate::progress::Known;
@@ -36,9 +36,11 @@ pub(crate) fn poll(life: &mut Lifecycle<'_>, poll: Poll) {
 
 /// Begins the deadlines of an answer anew, because it has not arrived yet. Returns its leases that have not ended.
 pub(crate) fn renew_answer(life: &mut Lifecycle<'_>, now: Timestamp, id: MemberId, sequence: u64) -> Vec<Lease> {
-    let Some(member) = life.members.find_taker(id).filter(|key| life.members[*key].sequence() == sequence) else {
+    let Some(member) = life.members.find_taker(id) else { return Vec::new() };
+    inherit_answer(life, member, sequence);
+    if life.members[member].sequence() != sequence {
         return Vec::new();
-    };
+    }
     let mut leases = life.members[member].unconfirmed().to_vec();
     leases.retain(|lease| {
         let Some(key) = find_leased(life, *lease) else { return false };
@@ -51,8 +53,30 @@ pub(crate) fn renew_answer(life: &mut Lifecycle<'_>, now: Timestamp, id: MemberI
     leases
 }
 
+/// Whether an earlier coordinator has answered this poll with a job that the group has not read yet.
+pub(crate) fn has_unread_answer(life: &Lifecycle<'_>, id: MemberId, sequence: u64) -> bool {
+    let leases = life.jobs.inherited_answer(Lease::number_for(id, sequence));
+    leases.iter().filter_map(|lease| find_leased(life, *lease)).any(|key| matches!(life.jobs[key].state, State::Unread))
+}
+
+/// Gives a taker the leases with which an earlier coordinator has answered its poll.
+fn inherit_answer(life: &mut Lifecycle<'_>, member: Key<Member>, sequence: u64) {
+    let taker = &life.members[member];
+    let id = taker.id;
+    let is_answered = taker.sequence() > sequence || taker.sequence() == sequence && !taker.unconfirmed().is_empty();
+    if sequence == 0 || is_answered || has_unread_answer(life, id, sequence) {
+        return;
+    }
+    let mut leases = life.jobs.take_inherited_answer(Lease::number_for(id, sequence));
+    // A job with a taker has arrived: that taker has extended it.
+    leases.retain(|lease| find_leased(life, *lease).is_some_and(|key| life.jobs[key].runner().is_none()));
+    if !leases.is_empty() {
+        life.members.inherit_answer(member, sequence, leases);
+    }
+}
+
 /// Returns whether the job of the lease is done now.
-pub(crate) fn ack(life: &mut Lifecycle<'_>, id: MemberId, lease: Lease) -> bool {
+pub(crate) fn ack(life: &mut Lifecycle<'_>, lease: Lease, is_sure: bool) -> bool {
     let key = match life.progress.find(lease.vbucket, lease.offset) {
         Known::Unsettled(key) => key,
         Known::Settled => {
@@ -62,8 +86,7 @@ pub(crate) fn ack(life: &mut Lifecycle<'_>, id: MemberId, lease: Lease) -> bool 
         Known::Ahead => return false,
     };
     if check_lease(life, lease).is_none() {
-        // A worker without an identity may acknowledge a job whose handler has returned early, because it had lost the job.
-        let may_end = id != ANONYMOUS || life.jobs[key].state.run().is_none();
+        let may_end = is_sure || life.jobs[key].state.run().is_none();
         return may_end && settlements::ack_late(life, key);
     }
     life.progress.mark_urgent(&life.jobs[key]);

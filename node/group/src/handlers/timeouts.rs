@@ -83,6 +83,7 @@ fn end_leases(life: &mut Lifecycle<'_>, now: Timestamp) {
         let Some(key) = first_ended_lease(life, now) else { break };
         take_back_late(life, now, key);
     }
+    life.jobs.forget_claimed_answers();
     if life.members.has_takers() {
         life.progress.restart_idle(now);
     }

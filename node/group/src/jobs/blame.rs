@@ -104,8 +104,7 @@ impl Jobs {
             return Blame::Certain;
         }
         let blame = self.blame_at_death(holder, members);
-        let is_unconfirmed = || member.unconfirmed().iter().any(|lease| lease.number == job.lease);
-        if blame == Blame::Certain && !is_begun && run.company == Company::Any && is_unconfirmed() {
+        if blame == Blame::Certain && !is_begun && run.company == Company::Any && member.may_lack_lease(job.lease) {
             return Blame::Suspect;
         }
         blame

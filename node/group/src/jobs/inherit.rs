@@ -11,7 +11,7 @@ use broky_proto::planted::Bug;
 use super::{Incoming, Job, Jobs, Naming, State};
 use crate::clock::Clock;
 use crate::failure::Failure;
-use crate::members::{Held, Member};
+use crate::members::{Held, Lease, Member};
 use crate::options::Mode;
 use crate::pool::Key;
 use crate::record::Mark;
@@ -76,6 +76,10 @@ impl Jobs {
             return;
         }
         job.lease = mark.lease;
+        let lease = Lease { vbucket: job.vbucket, offset: job.offset, number: mark.lease };
+        if lease.is_of_numbered_poll() {
+            self.inherited_answers.entry(lease.number).or_default().push(lease);
+        }
         let due_unix_ns = i64::try_from(mark.due_unix_ms).unwrap_or_default().saturating_mul(NS_PER_MS);
         if due_unix_ns == 0 {
             return;
@@ -83,6 +87,26 @@ impl Jobs {
         let ended_lease = (job.lease != 0).then_some(own_clock.now);
         if let Some(until) = own_clock.time_at(due_unix_ns).or(ended_lease) {
             self.set_unread_delay(key, until);
+        }
+    }
+
+    /// The leases with this number from the records. Some may have ended.
+    pub(crate) fn inherited_answer(&self, number: u32) -> &[Lease] {
+        self.inherited_answers.get(&number).map_or(&[], Vec::as_slice)
+    }
+
+    /// Removes and returns [`Jobs::inherited_answer`].
+    pub(crate) fn take_inherited_answer(&mut self, number: u32) -> Vec<Lease> {
+        self.inherited_answers.remove(&number).unwrap_or_default()
+    }
+
+    /// Frees the leases from the records, when none of them lacks its taker any more.
+    pub(crate) fn forget_claimed_answers(&mut self) {
+        if !self.inherited_answers.is_empty()
+            && self.anonymous_leases() == 0
+            && self.unread_lease_ends().next().is_none()
+        {
+            self.inherited_answers.clear();
         }
     }
 

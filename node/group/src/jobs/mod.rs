@@ -73,7 +73,7 @@ pub(crate) use self::timetable::Wait;
 pub(crate) use self::victims::Kind;
 use self::victims::Passed;
 use crate::failure::Failure;
-use crate::members::{Member, Members};
+use crate::members::{Lease, Member, Members};
 use crate::options::{Fair, Mode};
 use crate::pool::{Key, Pool};
 
@@ -103,6 +103,8 @@ pub(crate) struct Jobs {
     passed: Passed,
     /// With key affinity, while members rejoin: the highest claimed offset of each key_partition.
     claimed: BTreeMap<Token, Offset>,
+    /// The leases of numbered polls from the records, by their number. Some may have ended.
+    inherited_answers: BTreeMap<u32, Vec<Lease>>,
     /// After the claims: the last arrival that [`Jobs::next_to_queue`] has returned.
     queued_to: Option<Key<Job>>,
     /// See [`Room::step_jobs`](crate::Room::step_jobs).

@@ -7,6 +7,9 @@
 //! A taker's credit is the number of jobs that its *polls* wait for. Otherwise the rules for all members apply: turns, blame
 //! and isolation. A taker can also *join*: it keeps a call open, so that the coordinator notices its death.
 //!
+//! The leases of a numbered poll share one number, which follows from the taker and its sequence. So a new coordinator finds the
+//! jobs of a lost answer, although the records name no taker.
+//!
 //! All callers without an identity are one taker, [`ANONYMOUS`]. That member holds no job, because the group does not know
 //! which of their leases run in one process.
 
@@ -16,7 +19,7 @@ use std::time::Duration;
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
-use super::{JoinError, MEMBERS_MAX, Member, MemberId, Members};
+use super::{JoinError, MEMBERS_MAX, Member, MemberId, Members, mix};
 use crate::pool::Key;
 
 /// The member that represents the callers without an identity. No client can have its id.
@@ -51,8 +54,23 @@ pub struct Lease {
     pub vbucket: VBucketId,
     /// The message's offset.
     pub offset: Offset,
-    /// Differs between the deliveries of the message.
+    /// Differs between the deliveries of the message, except for those to one numbered poll.
     pub number: u32,
+}
+
+impl Lease {
+    /// Only the numbers from [`Lease::number_for`] have this bit.
+    const NUMBERED: u32 = 1 << 31;
+
+    /// The number of the leases for a numbered poll. The records hold it, so all releases must agree on it.
+    pub(crate) fn number_for(member: MemberId, sequence: u64) -> u32 {
+        let [a, b, c, d, ..] = mix(mix(member.0) ^ sequence).to_le_bytes();
+        u32::from_le_bytes([a, b, c, d]) | Self::NUMBERED
+    }
+
+    pub(crate) fn is_of_numbered_poll(self) -> bool {
+        self.number & Self::NUMBERED != 0
+    }
 }
 
 /// The answer to a poll.
@@ -106,6 +124,12 @@ impl Member {
         self.taker.as_ref().map_or(&[], |taker| &taker.unconfirmed)
     }
 
+    /// Whether the lease with this number may still be on its way to a taker.
+    pub(crate) fn may_lack_lease(&self, number: u32) -> bool {
+        self.unconfirmed().first().is_some_and(|lease| lease.number == number)
+    }
+
+    /// The waiting polls, in the order of their turns.
     pub(crate) fn polls(&self) -> impl Iterator<Item = Poll> {
         self.taker.iter().flat_map(|taker| &taker.waiting).map(|waiting| waiting.taken.poll)
     }
@@ -163,10 +187,17 @@ impl Members {
         taker.waiting.push_back(Waiting { taken: Taken { poll, leases: Vec::new() }, bytes: 0 });
     }
 
+    /// Notes the answer that an earlier coordinator has given to a taker.
+    pub(crate) fn inherit_answer(&mut self, key: Key<Member>, sequence: u64, leases: Vec<Lease>) {
+        let taker = self.taker(key);
+        taker.sequence = sequence;
+        taker.unconfirmed = leases;
+    }
+
     /// Notes that a lease has arrived, and so its whole answer. A delayed copy of that poll must get no further job.
     pub(crate) fn confirm_arrival(&mut self, key: Key<Member>, lease: Lease) {
-        let taker = self.taker(key);
-        if taker.unconfirmed.contains(&lease) {
+        if self.all[key].may_lack_lease(lease.number) {
+            let taker = self.taker(key);
             taker.unconfirmed = Vec::new();
             taker.sequence = taker.sequence.saturating_add(1);
         }

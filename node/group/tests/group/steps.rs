@@ -333,6 +333,24 @@ fn crowd_of_calls_for_a_group_with_many_patterns_takes_many_steps() {
     }
 }
 
+#[test]
+fn next_coordinator_repeats_the_lost_answer_to_a_take() {
+    let mut driver = Driver::with_jobs(Message::default());
+    let take = |driver: &mut Driver, member_id, sequence| loop {
+        let call = driver.call(JobsAction::Take, JobsRequest { max: 3, member_id, sequence, ..JobsRequest::default() });
+        match driver.answer(call) {
+            Err(ErrorCode::NotReady) => driver.pass(SECOND / 100),
+            answer => break Vec::from_iter(answer.unwrap().jobs.into_iter().map(|job| (job.receipt, job.attempts))),
+        }
+    };
+    let [arrived, lost, other] = [(1, 1), (1, 2), (2, 2)].map(|(member, sequence)| take(&mut driver, member, sequence));
+    driver.change_epoch();
+    assert_eq!(take(&mut driver, 1, 2), lost);
+    assert_eq!(take(&mut driver, 1, 2), lost);
+    let fresh = take(&mut driver, 1, 3);
+    assert!(fresh.len() == 3 && fresh.iter().all(|job| ![&arrived, &lost, &other].iter().any(|it| it.contains(job))));
+}
+
 impl Driver {
     fn join_without_rights(&mut self, patterns: &[&'static str]) -> Result<(), ErrorCode> {
         let patterns = patterns.iter().copied().map(Bytes::from).collect();

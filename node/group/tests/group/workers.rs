@@ -44,7 +44,7 @@ impl Worker {
 
     pub(crate) fn finish(&mut self, queue: &mut Coordinator, offset: u64) {
         if let Some(lease) = self.jobs.remove(&offset).unwrap() {
-            assert!(queue.group.ack_lease(self.id, lease));
+            assert!(queue.group.ack_lease(lease, self.id != ANONYMOUS));
         } else {
             queue.ack(self.id, offset);
             queue.group.grant(self.id, 1);
@@ -208,14 +208,16 @@ fn first_success_ends_a_job_that_runs_again() {
 }
 
 #[test]
-fn late_ack_without_an_identity_ends_no_other_run() {
+fn only_a_sure_late_ack_ends_another_run() {
     let queue = &mut Coordinator::new(&[("ack_deadline_ms", "3000")]);
     add(queue, 0..1);
     let lease = Worker::start(queue, A, true, 1).jobs[&0].unwrap();
     queue.wait(DEADLINE);
     Worker::start(queue, B, true, 1);
-    assert!(!queue.group.ack_lease(ANONYMOUS, lease));
+    assert!(!queue.group.ack_lease(lease, false));
     assert_eq!(queue.group.counts().running, 1);
+    assert!(queue.group.ack_lease(lease, true));
+    assert_eq!(queue.group.counts().running, 0);
 }
 
 #[test]

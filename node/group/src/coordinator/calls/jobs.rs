@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use broky_proto::frame;
-use broky_proto::id::VBucketId;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{
     ConsumeResponse, ErrorCode, Job, JobState, JobsResponse, MessagePlace, Receipt, ReceiptResult, SettleKind,
@@ -16,8 +15,8 @@ use broky_proto::v1::{
 use prost::Message as _;
 
 use super::member::{check_takers, nack_of};
+use super::notices::Notices;
 use super::orders::{Cancellations, RECALL_WAIT};
-use super::response::encode_gap;
 use super::trail::Trail;
 use crate::coordinator::driver::{Action, CallId, Context, Step, Ticket};
 use crate::coordinator::reading::cursors_of;
@@ -29,7 +28,6 @@ use crate::group::Group;
 use crate::jobs::Nack;
 use crate::members::{ANONYMOUS, Lease, MemberId, PAGE_BYTES, Poll, PollId, Taken};
 use crate::outbox::Outbox;
-use crate::record::Gap;
 use crate::throttle::COMMIT_TIMEOUT;
 
 /// The most takers that wait at one group, and the most passes over its jobs.
@@ -43,11 +41,13 @@ const SHOWN_BYTES_MAX: usize = 16 << 20;
 const SMALL_RESPONSE_BYTES_MAX: usize = 1 << 10;
 /// A list with a larger part of its response keeps its turn.
 const WAITING_LIST_BYTES_MAX: usize = 16 << 10;
+/// For so long, a new coordinator puts off the repeated polls whose jobs it has not read yet. That outlasts its wait for members.
+const UNREAD_ANSWER_WAIT: Duration = Duration::from_secs(4);
 
 #[derive(Default)]
 pub(crate) struct JobCalls {
-    /// The takers that wait for a job, each with the end of its wait.
-    takers: BTreeMap<CallId, (Timestamp, Poll)>,
+    /// The takers that wait for a job.
+    takers: BTreeMap<CallId, Waiting>,
     wait_ends: BTreeSet<(Timestamp, CallId)>,
     /// Each pass with its response so far, and the size of that response.
     scans: VecDeque<(CallId, Scan, JobsResponse, usize)>,
@@ -59,8 +59,16 @@ pub(crate) struct JobCalls {
     pub(crate) trail: Trail,
     /// In the order of their batches.
     uncommitted: VecDeque<Uncommitted>,
-    /// The gap notices for the next taker.
-    gaps: BTreeMap<VBucketId, Gap>,
+    notices: Notices,
+    /// When a repeated poll has first met an unread job.
+    unread_answer_at: Option<Timestamp>,
+}
+
+struct Waiting {
+    until: Timestamp,
+    poll: Poll,
+    /// See [`Caller::confirms_gaps`].
+    confirms_gaps: bool,
 }
 
 struct Uncommitted {
@@ -98,8 +106,11 @@ impl JobCalls {
                 let is_member = caller.id != ANONYMOUS && check_takers(cx, group).is_ok();
                 let id = if is_member { group.hear_taker(now, caller.id, &caller.name) } else { ANONYMOUS };
                 cx.observe(Step::TakerHeard(id), group);
-                let results = receipts.iter().map(|(lease, it)| settle(cx, group, id, *lease, it).into()).collect();
+                let settler = (id, caller.is_sure);
+                let results =
+                    receipts.iter().map(|(lease, it)| settle(cx, group, settler, *lease, it).into()).collect();
                 group.renew_answer(now, id, caller.sequence);
+                self.notices.confirm_before(group, id, sequence_of(group, id));
                 if leaves && id != ANONYMOUS {
                     self.end_polls(cx, group, id);
                     group.dismiss(id);
@@ -155,20 +166,27 @@ impl JobCalls {
         let sequence = if member == ANONYMOUS { 0 } else { caller.sequence };
         let poll = Poll { id: PollId(call.0.serial), member, sequence, max };
         if sequence > 0 {
-            let latest = group.membership().find(member).map_or(0, |key| group.membership()[key].sequence());
+            let latest = sequence_of(group, member);
             if sequence < latest {
                 let reason =
                     format!("this member has used the sequence {latest}; each process needs an identity of its own");
                 return Err(cx.refusal(ErrorCode::Malformed, reason));
             }
+            if group.has_unread_answer(member, sequence)
+                && cx.now().since(*self.unread_answer_at.get_or_insert(cx.now())) < UNREAD_ANSWER_WAIT
+            {
+                return Err(cx.refusal(ErrorCode::NotReady, "the jobs of this take are not read yet; ask again"));
+            }
             self.end_polls(cx, group, member);
+            self.notices.handle_poll(group, poll);
         }
         cx.out.push(Action::Listen(call));
         let leases = group.renew_answer(cx.now(), member, sequence);
         if leases.is_empty() {
             group.poll(poll);
-            self.takers.insert(call, (cx.now().plus(wait), poll));
-            self.wait_ends.insert((cx.now().plus(wait), call));
+            let until = cx.now().plus(wait);
+            self.takers.insert(call, Waiting { until, poll, confirms_gaps: caller.confirms_gaps });
+            self.wait_ends.insert((until, call));
         } else {
             group.await_batch();
             self.answer(cx, group, Batch::next_of(group), Taken { poll, leases });
@@ -184,7 +202,7 @@ impl JobCalls {
             let call = call_of(cx, poll);
             self.remove_taker(call);
             group.cancel_poll(poll);
-            self.finish(cx, group, call, JobsResponse::default(), false);
+            finish(cx, call, JobsResponse::default());
         }
     }
 
@@ -203,8 +221,8 @@ impl JobCalls {
 
     /// Handles a caller that has gone. Its jobs return without an attempt.
     pub(crate) fn handle_call_end(&mut self, cx: &mut Context<'_>, group: &mut Group, call: CallId) {
-        if let Some(poll) = self.remove_taker(call) {
-            group.cancel_poll(poll);
+        if let Some(waiting) = self.remove_taker(call) {
+            group.cancel_poll(waiting.poll);
             cx.out.push(Action::End(call, None));
         } else if let Some(at) = self.uncommitted.iter().position(|it| it.call == call) {
             self.uncommitted.remove(at).into_iter().for_each(|gone| gone.abandon(cx, group, None));
@@ -280,8 +298,7 @@ impl JobCalls {
         out: &mut Outbox,
     ) -> Option<Timestamp> {
         let now = cx.now();
-        let for_takers = out.gaps.extract_if(.., |(id, ..)| group.membership().find_taker(*id).is_some());
-        self.gaps.extend(for_takers.map(|(_, vbucket, gap)| (vbucket, gap)));
+        self.notices.collect(group, out);
         for taken in out.taken.drain(..) {
             self.remove_taker(call_of(cx, taken.poll));
             self.answer(cx, group, batch, taken);
@@ -289,19 +306,20 @@ impl JobCalls {
         while let Some(done) = self.uncommitted.pop_front_if(|it| it.batch.is_committed(group)) {
             if done.shown_bytes.is_some() {
                 show(cx, done.call, &ConsumeResponse { jobs: Some(done.response), ..ConsumeResponse::default() });
+            } else if let Some(taken) = done.taken {
+                self.finish_take(cx, group, done.call, done.response, Some(taken.poll));
             } else {
-                self.finish(cx, group, done.call, done.response, done.taken.is_some());
+                finish(cx, done.call, done.response);
             }
         }
         // An empty response says that no job waits.
         while !group.has_steps_left()
             && !group.is_throttled()
-            && let Some(&(_, call)) = self.wait_ends.first().filter(|(end, _)| *end <= now || !self.gaps.is_empty())
+            && let Some(&(_, call)) = self.wait_ends.first().filter(|(end, _)| *end <= now || self.notices.has_unsent())
         {
-            if let Some(poll) = self.remove_taker(call) {
-                group.cancel_poll(poll);
-            }
-            self.finish(cx, group, call, JobsResponse::default(), true);
+            let Some(waiting) = self.remove_taker(call) else { unreachable!("{call:?} has the end of a wait") };
+            group.cancel_poll(waiting.poll);
+            self.finish_take(cx, group, call, JobsResponse::default(), waiting.confirms_gaps.then_some(waiting.poll));
         }
         while let Some(late) = self.uncommitted.pop_front_if(|it| it.until <= now) {
             let reason = format!("the change is not committed after {COMMIT_TIMEOUT:?}, and may still take effect");
@@ -320,8 +338,8 @@ impl JobCalls {
     /// Ends the waits of the takers, because their users may not have the rights for new patterns.
     pub(crate) fn dismiss_takers(&mut self, cx: &mut Context<'_>, group: &mut Group) {
         self.wait_ends.clear();
-        for (call, (_, poll)) in std::mem::take(&mut self.takers) {
-            group.cancel_poll(poll);
+        for (call, waiting) in std::mem::take(&mut self.takers) {
+            group.cancel_poll(waiting.poll);
             cx.out.push(Action::End(call, Some(cx.refusal(ErrorCode::NotReady, "the group has changed; ask again"))));
         }
     }
@@ -356,27 +374,25 @@ impl JobCalls {
         Ok(())
     }
 
-    fn finish(
+    /// `counted` is the poll, if a taker raises its sequence after this response.
+    fn finish_take(
         &mut self,
         cx: &mut Context<'_>,
         group: &mut Group,
         call: CallId,
         mut response: JobsResponse,
-        is_take: bool,
+        counted: Option<Poll>,
     ) {
-        for (vbucket, gap) in if is_take { std::mem::take(&mut self.gaps) } else { BTreeMap::new() } {
-            response.gaps.push(encode_gap(vbucket, group.progress().position(vbucket).unwrap_or_default().0, gap));
-            group.confirm_taken_gap(vbucket, gap.from..gap.to);
-        }
+        response.gaps = self.notices.send(group, counted.filter(|poll| poll.sequence > 0));
         // A taker needs the ack deadline to extend its jobs in time.
-        let definition = (is_take && !response.jobs.is_empty()).then(|| definition(group));
+        let definition = (!response.jobs.is_empty()).then(|| definition(group));
         respond(cx, call, &ConsumeResponse { jobs: Some(response), definition, ..ConsumeResponse::default() });
     }
 
-    fn remove_taker(&mut self, call: CallId) -> Option<Poll> {
-        let (end, poll) = self.takers.remove(&call)?;
-        self.wait_ends.remove(&(end, call));
-        Some(poll)
+    fn remove_taker(&mut self, call: CallId) -> Option<Waiting> {
+        let waiting = self.takers.remove(&call)?;
+        self.wait_ends.remove(&(waiting.until, call));
+        Some(waiting)
     }
 }
 
@@ -401,6 +417,15 @@ fn call_of(cx: &Context<'_>, poll: Poll) -> CallId {
     CallId(Ticket { serial: poll.id.0, ..cx.site.last_id })
 }
 
+/// The lowest sequence that a taker's poll may have.
+fn sequence_of(group: &Group, id: MemberId) -> u64 {
+    group.membership().find(id).map_or(0, |key| group.membership()[key].sequence())
+}
+
+fn finish(cx: &mut Context<'_>, call: CallId, response: JobsResponse) {
+    respond(cx, call, &ConsumeResponse { jobs: Some(response), ..ConsumeResponse::default() });
+}
+
 fn respond(cx: &mut Context<'_>, call: CallId, response: &ConsumeResponse) {
     cx.out.extend([Action::Respond(call, frame::encode(response)), Action::End(call, None)]);
 }
@@ -409,12 +434,18 @@ fn show(cx: &mut Context<'_>, call: CallId, response: &ConsumeResponse) {
     cx.out.extend([Action::Show(call, frame::encode(response)), Action::End(call, None)]);
 }
 
-fn settle(cx: &mut Context<'_>, group: &mut Group, taker: MemberId, lease: Lease, receipt: &Receipt) -> ReceiptResult {
+fn settle(
+    cx: &mut Context<'_>,
+    group: &mut Group,
+    (taker, is_sure): (MemberId, bool),
+    lease: Lease,
+    receipt: &Receipt,
+) -> ReceiptResult {
     let now = cx.now();
     let is_applied = match nack_of(receipt.kind(), receipt.delay_ms) {
         Some(nack) => group.nack_lease(now, lease, nack, &receipt.error),
         None if receipt.kind() == SettleKind::Extend => group.extend_lease(now, taker, lease),
-        None => group.ack_lease(taker, lease),
+        None => group.ack_lease(lease, is_sure),
     };
     cx.observe(Step::Receipt(taker, receipt.kind(), lease), group);
     if is_applied { ReceiptResult::Ok } else { ReceiptResult::Stale }

@@ -3,6 +3,7 @@
 mod absences;
 mod jobs;
 pub(super) mod member;
+mod notices;
 mod orders;
 mod pauses;
 mod response;

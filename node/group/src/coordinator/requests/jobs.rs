@@ -52,6 +52,10 @@ pub(crate) struct Caller {
     pub(crate) name: String,
     /// 0 without an identity.
     pub(crate) sequence: u64,
+    /// Whether the caller raises its sequence also after an answer that has only gaps.
+    pub(crate) confirms_gaps: bool,
+    /// Whether its late acknowledgements end a later run.
+    pub(crate) is_sure: bool,
 }
 
 /// A request that changes the enqueued jobs.
@@ -119,7 +123,13 @@ impl Task {
         let (name, _) = request.member_name.split_at(request.member_name.floor_char_boundary(limits::NAME_BYTES_MAX));
         let has_identity = request.member_id != 0;
         let sequence = if has_identity { request.sequence } else { 0 };
-        let caller = Caller { id: MemberId(request.member_id), name: name.to_owned(), sequence };
+        let caller = Caller {
+            id: MemberId(request.member_id),
+            name: name.to_owned(),
+            sequence,
+            confirms_gaps: request.confirms_gaps,
+            is_sure: request.is_sure || has_identity,
+        };
         let leaves = request.leave && has_identity;
         let receipts_min = usize::from(!leaves && sequence == 0);
         let order = |kind| {
