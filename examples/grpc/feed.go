@@ -3,7 +3,9 @@
 // A feed that survives failovers, with the generated client of PubSub. docs/grpc.md says how to build it.
 //
 // "feed push" pushes the lines of its input, and "feed sub" prints them. Each instance of "feed work GROUP [PATTERN ...]" prints its
-// share of them. BROKY_SERVER lists the nodes.
+// share of them. "feed later GROUP" enqueues its lines with a delay, and "feed request" prints the replies of "feed respond".
+//
+// BROKY_SERVER lists the nodes. BROKY_TLS_CA and BROKY_TOKEN are optional.
 package main
 
 import (
@@ -24,7 +26,9 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
 	_ "google.golang.org/grpc/health" // for the health check in the service config
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/resolver"
 	"google.golang.org/grpc/resolver/manual"
 	"google.golang.org/grpc/status"
@@ -41,7 +45,21 @@ func main() {
 	case len(os.Args) > 1 && os.Args[1] == "push":
 		push()
 	case len(os.Args) > 2 && os.Args[1] == "work":
-		work(os.Args[2], os.Args[3:])
+		work(os.Args[2], os.Args[3:], func(message *pb.Message) []*pb.Reply {
+			fmt.Println(string(message.Payload))
+			return nil
+		})
+	case len(os.Args) > 2 && os.Args[1] == "later":
+		later(os.Args[2])
+	case len(os.Args) > 1 && os.Args[1] == "respond":
+		work("upper", []string{"upper.*"}, func(request *pb.Message) []*pb.Reply {
+			return []*pb.Reply{{To: request.Headers, Payload: bytes.ToUpper(request.Payload)}}
+		})
+	case len(os.Args) > 1 && os.Args[1] == "request":
+		eachLine(func(line []byte) {
+			response := call(pb.PubSubClient.Request, &pb.RequestMessage{Key: "upper.text", Payload: line})
+			fmt.Println(string(response.Payload))
+		})
 	default:
 		request := &pb.SubscribeRequest{Patterns: []string{"orders.*"}, Start: pb.SubscribeRequest_EARLIEST, ShortTokens: true}
 		retry(10*time.Second, func(ctx context.Context, broky pb.PubSubClient) error { return read(ctx, broky, request) })
@@ -68,8 +86,29 @@ func push() {
 	}
 }
 
-func work(group string, patterns []string) {
-	take := &pb.TakeRequest{Group: group, Patterns: patterns, Member: rand.Text()}
+// later also repeats a job, until its input ends.
+func later(queue string) {
+	enqueue := func(job *pb.EnqueueRequest) string {
+		job.Group, job.CreateQueue, job.RetryKey = queue, true, rand.Text()
+		return call(pb.PubSubClient.Enqueue, job).Outcome
+	}
+	enqueue(&pb.EnqueueRequest{Name: "report", Payload: []byte("report"), EveryMs: 2000})
+	eachLine(func(line []byte) {
+		fmt.Println(string(line), enqueue(&pb.EnqueueRequest{Payload: line, DelayMs: 1000}))
+	})
+	call(pb.PubSubClient.Cancel, &pb.CancelRequest{Group: queue, Name: "report", RetryKey: rand.Text()})
+}
+
+func eachLine(handle func([]byte)) {
+	input := bufio.NewScanner(os.Stdin)
+	for input.Scan() {
+		handle(input.Bytes())
+	}
+	check(input.Err())
+}
+
+func work(group string, patterns []string, handle func(*pb.Message) []*pb.Reply) {
+	take := &pb.TakeRequest{Group: group, Patterns: patterns, CreateQueue: len(patterns) == 0, Member: rand.Text()}
 	for {
 		take.Sequence++
 		taken := call(pb.PubSubClient.Take, take)
@@ -77,8 +116,8 @@ func work(group string, patterns []string) {
 			log.Print("the group has lost jobs: ", gap)
 		}
 		for _, job := range taken.Jobs {
-			fmt.Println(string(job.Message.Payload))
-			call(pb.PubSubClient.Settle, &pb.SettleRequest{Group: group, Member: take.Member, Receipts: []string{job.Receipt}})
+			replies := handle(job.Message)
+			call(pb.PubSubClient.Settle, &pb.SettleRequest{Group: group, Member: take.Member, Receipts: []string{job.Receipt}, Replies: replies})
 		}
 	}
 }
@@ -98,6 +137,9 @@ func call[Q, R any](method func(pb.PubSubClient, context.Context, Q, ...grpc.Cal
 func retry(timeout time.Duration, attempt func(context.Context, pb.PubSubClient) error) {
 	for {
 		ctx, cancel := context.WithTimeout(context.Background(), timeout)
+		if token := os.Getenv("BROKY_TOKEN"); token != "" {
+			ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token)
+		}
 		err := attempt(ctx, pb.NewPubSubClient(connection))
 		cancel()
 		switch status.Code(err) {
@@ -140,8 +182,14 @@ func connect() *grpc.ClientConn {
 	}
 	nodes := manual.NewBuilderWithScheme("nodes")
 	nodes.InitialState(state)
-	connection, err := grpc.Dial("nodes:///broky", grpc.WithResolvers(nodes), grpc.WithInsecure(),
-		grpc.WithDefaultServiceConfig(serviceConfig))
+	security := grpc.WithInsecure()
+	if ca := os.Getenv("BROKY_TLS_CA"); ca != "" {
+		tls, err := credentials.NewClientTLSFromFile(ca, "")
+		check(err)
+		security = grpc.WithTransportCredentials(tls)
+	}
+	// With TLS, each node's certificate must have this name.
+	connection, err := grpc.Dial("nodes:///localhost", grpc.WithResolvers(nodes), security, grpc.WithDefaultServiceConfig(serviceConfig))
 	check(err)
 	return connection
 }

@@ -12,6 +12,7 @@
 //! | `allowances` | the demands of this node's groups |
 //! | `memory` | the limit of the process, and the charges of clients |
 //! | `access` | users, permissions and the node's certificate |
+//! | `chaos` | the link to `broky chaos`, which aims faults at calls |
 //! | `config` | the settings, and the errors of a start |
 //! | `threads` | runs the workers, on one thread while that thread can carry the load |
 //! | `worker` | moves the messages between sockets and a shard |
@@ -28,6 +29,7 @@ mod access;
 mod admin;
 mod allowances;
 mod audit;
+mod chaos;
 mod config;
 mod exchange;
 mod facts;
@@ -45,6 +47,7 @@ pub use crate::access::{Access, AccessError};
 pub use admin::json;
 pub use admin::token::LocalToken;
 pub use broky_control::{AuditEvent, AuditRecord, End};
+pub use chaos::{CallEvent, CallVerdict, Harness};
 pub use config::{NodeConfig, Origin, OriginError, StartError};
 pub use facts::log::count_dropped_log_lines;
 pub use gateway::{JsonMessage, json_of_job, json_of_message, message_of_json};

@@ -24,6 +24,9 @@ pub struct ChaosArgs {
     /// How long a kill, pause or cut lasts. It lasts at least until the other nodes have taken over.
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_time)]
     pub hold: Duration,
+    /// Begin no fault after this time, so that the command's last check runs in peace. Default: never.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub calm_after: Option<Duration>,
     /// Stop the command after this time, and end with code 75.
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_time)]
     pub timeout: Duration,
@@ -59,6 +62,12 @@ pub enum Kind {
     Gap,
     /// Kill the command with SIGKILL, and start it again. Its unsettled jobs are repeated. Needs Linux.
     Crash,
+    /// Store a push or an enqueue of gRPC or HTTP, and let the call time out.
+    Lose,
+    /// Let such a call time out, and store nothing.
+    Refuse,
+    /// Lose an acknowledgement, so that its job runs again.
+    Repeat,
 }
 
 impl Kind {
@@ -66,6 +75,12 @@ impl Kind {
     #[must_use]
     pub fn is_aimed(self) -> bool {
         matches!(self, Self::Drop | Self::Hang | Self::Block | Self::Gap | Self::Crash)
+    }
+
+    /// Whether the fault hits single calls, beside the other faults.
+    #[must_use]
+    pub fn hits_calls(self) -> bool {
+        matches!(self, Self::Lose | Self::Refuse | Self::Repeat)
     }
 }
 
@@ -81,6 +96,9 @@ impl fmt::Display for Kind {
             Self::Block => "block",
             Self::Gap => "gap",
             Self::Crash => "crash",
+            Self::Lose => "lose",
+            Self::Refuse => "refuse",
+            Self::Repeat => "repeat",
         })
     }
 }

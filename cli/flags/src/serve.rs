@@ -144,4 +144,7 @@ pub struct ServeArgs {
     /// Stop when stdin ends. With a pipe from the parent process, the node stops when the parent exits or is killed.
     #[arg(long, hide = true)]
     pub stop_with_stdin: bool,
+    /// For `broky chaos`: report the calls of clients on stdout, and read the faults for them from stdin.
+    #[arg(long, hide = true, requires = "stop_with_stdin")]
+    pub under_chaos: bool,
 }

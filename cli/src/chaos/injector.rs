@@ -2,6 +2,9 @@
 //!
 //! **Invariant:** a fault begins only when every node reports that all copies are in sync. So the cluster must keep
 //! every committed message. No wait has a limit of its own, because a slow machine is no failure.
+//!
+//! The faults must let the command end. So a kind comes again only while the command pushes or acknowledges, and now and then
+//! a command lives twice as long between two crashes as ever before.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -11,8 +14,9 @@ use broky_client::Client;
 use broky_node::json::Status;
 use broky_proxy::Proxy;
 use rustix::process::Signal;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
+use super::calls::Calls;
 use super::connections::{Admission, Connections};
 use super::flood::evict_history;
 use super::plan::{Fault, Kind, Plan};
@@ -30,6 +34,10 @@ const REMIND_EVERY: Duration = Duration::from_secs(10);
 const CONNECT_WAIT: Duration = Duration::from_secs(10);
 /// Long enough for a push and its delivery, and shorter than the time-outs of clients.
 const ANSWERS_LOST: Duration = Duration::from_millis(900);
+/// A crash waits this long for its moment. A command that is silent for as long counts as idle.
+const WORK_WAIT: Duration = Duration::from_secs(2);
+/// The first pause of the faults beside an idle command. Each further one is twice as long.
+const IDLE_PAUSE: Duration = Duration::from_secs(30);
 
 pub(super) struct Injector<'a> {
     pub plan: &'a Plan,
@@ -37,6 +45,9 @@ pub(super) struct Injector<'a> {
     /// The user's command. A restarted node must not count as one of its processes.
     pub command: &'a mut Program,
     pub connections: &'a Connections,
+    pub calls: &'a Calls,
+    /// No fault begins after this time.
+    pub calm_after: Option<Duration>,
     pub client: &'a Client,
     pub timeline: &'a Timeline,
     pub records: Vec<FaultRecord>,
@@ -45,13 +56,35 @@ pub(super) struct Injector<'a> {
 impl Injector<'_> {
     /// Injects faults until the caller drops the future, or a node ends by itself.
     pub(super) async fn run(&mut self) -> anyhow::Result<Infallible> {
+        let Self { calls, calm_after, timeline, .. } = *self;
+        let calm = async {
+            if let Some(time) = calm_after {
+                sleep(time).await;
+                calls.calm();
+                timeline.say("no further fault begins, because --calm-after has passed");
+            }
+            Ok(())
+        };
+        tokio::try_join!(self.inject_until_calm(), calm)?;
+        std::future::pending().await
+    }
+
+    async fn inject_until_calm(&mut self) -> anyhow::Result<()> {
         let begun = Instant::now();
+        let mut idle_pause = IDLE_PAUSE;
         while self.plan.aims() && self.connections.summary().connections == 0 && begun.elapsed() < CONNECT_WAIT {
             sleep(PERIOD).await;
         }
         for (number, fault) in (1..=u64::MAX).zip(self.plan.faults()) {
             sleep(fault.calm).await;
-            self.inject(number, fault).await?;
+            if self.records.iter().any(|record| record.kind == fault.kind) {
+                self.await_work(&mut idle_pause).await;
+            }
+            let node = self.await_target(fault).await?;
+            if self.calm_after.is_some_and(|time| begun.elapsed() >= time) {
+                break;
+            }
+            self.inject(number, fault.kind, node).await?;
             self.until("all copies are in sync", None, &watch::is_whole).await?;
             self.connections.note_healed();
             if let Some(record) = self.records.last_mut() {
@@ -60,7 +93,18 @@ impl Injector<'_> {
             // `broky.testing.Chaos` in the Python package reads this line.
             self.timeline.say(format_args!("fault {number} is healed: all copies are in sync"));
         }
-        bail!("the plan has ended")
+        Ok(())
+    }
+
+    /// Waits while the command is idle, because it may be checking its results. A command that hangs meets faults again.
+    async fn await_work(&self, pause: &mut Duration) {
+        if timeout(WORK_WAIT, self.calls.next_work()).await.is_ok() {
+            return;
+        }
+        self.timeline.say(format_args!("the faults pause for up to {}, while the command is idle", show_time(*pause)));
+        if timeout(*pause, self.calls.next_work()).await.is_err() {
+            *pause *= 2;
+        }
     }
 
     /// Ends a pause or a cut, so that the command's last processes can finish their work. Returns the faults so far.
@@ -69,7 +113,8 @@ impl Injector<'_> {
         self.records
     }
 
-    async fn inject(&mut self, number: u64, Fault { kind, node: planned, .. }: Fault) -> anyhow::Result<()> {
+    /// Chooses the node of a fault, and waits until the fault may begin. Returns the node's index and name.
+    async fn await_target(&mut self, Fault { kind, node: planned, .. }: Fault) -> anyhow::Result<(usize, String)> {
         // A program that knows only one address usually takes the first.
         let aimed = if kind == Kind::Block { 0 } else { self.connections.aim(planned) };
         let node = if self.plan.aims() { aimed } else { planned };
@@ -77,6 +122,14 @@ impl Injector<'_> {
         // A healed node gets its leads back after some seconds. Until then, a fault on it would disturb no push.
         let is_target = |status: &Status| watch::is_whole(status) && (kind.is_aimed() || leads(status, &name));
         self.until("all copies are in sync, and the next node leads", None, &is_target).await?;
+        Ok((node, name))
+    }
+
+    async fn inject(&mut self, number: u64, kind: Kind, (node, name): (usize, String)) -> anyhow::Result<()> {
+        let frozen = match kind == Kind::Crash {
+            true => timeout(WORK_WAIT, self.calls.freeze_for_crash()).await.ok().flatten(),
+            false => None,
+        };
         let target = (!matches!(kind, Kind::Drop | Kind::Gap | Kind::Crash)).then_some(node);
         let shown = match target {
             Some(_) => &name,
@@ -95,8 +148,9 @@ impl Injector<'_> {
             Kind::Drop | Kind::Gap => sleep(ANSWERS_LOST).await,
             Kind::Hang => sleep(self.plan.hold).await,
             Kind::Crash => self.command.crash(self.nodes).await?,
-            Kind::Restart | Kind::Block => {}
+            Kind::Restart | Kind::Block | Kind::Lose | Kind::Refuse | Kind::Repeat => {}
         }
+        drop(frozen);
         self.end(kind, node, &name).await
     }
 
@@ -109,7 +163,7 @@ impl Injector<'_> {
             Kind::Drop | Kind::Gap => self.connections.set_admission(Admission::WithoutAnswers),
             Kind::Hang => self.connections.hang(node),
             Kind::Block => self.connections.block(node),
-            Kind::Crash => {}
+            Kind::Crash | Kind::Lose | Kind::Refuse | Kind::Repeat => {}
         }
     }
 
@@ -124,9 +178,12 @@ impl Injector<'_> {
 
     async fn end(&mut self, kind: Kind, node: usize, name: &str) -> anyhow::Result<()> {
         match kind {
-            Kind::Hang | Kind::Block => {}
+            Kind::Hang | Kind::Block | Kind::Lose | Kind::Refuse | Kind::Repeat => {}
             // The command needs time to get some work done.
-            Kind::Crash => sleep(self.plan.hold).await,
+            Kind::Crash => {
+                let crashes = self.records.iter().filter(|record| record.kind == Kind::Crash).count();
+                sleep(self.plan.hold.saturating_mul(life_factor(crashes))).await;
+            }
             Kind::Drop | Kind::Gap => {
                 self.connections.set_admission(Admission::Refused);
                 if kind == Kind::Gap {
@@ -189,6 +246,11 @@ impl Injector<'_> {
     }
 }
 
+/// After the 4th, 8th and 16th crash, the command lives 2, 4 and 8 times as long as usual. The factors in between are smaller.
+fn life_factor(crashes: usize) -> u32 {
+    2_u32.saturating_pow(crashes.trailing_zeros().saturating_sub(1))
+}
+
 fn leads(status: &Status, name: &str) -> bool {
     status.cluster.nodes.iter().any(|node| node.name == name && node.leads > 0)
 }
@@ -204,5 +266,6 @@ fn effect(kind: Kind) -> &'static str {
         Kind::Block => "the command cannot reach it for the rest of the run",
         Kind::Gap => "the command is kept away until its unread messages are evicted",
         Kind::Crash => "it dies at once, and starts again; its unsettled jobs are repeated",
+        Kind::Lose | Kind::Refuse | Kind::Repeat => unreachable!("{kind} hits calls"),
     }
 }

@@ -2,8 +2,9 @@
 //!
 //! The command judges its own results, and its exit code is passed on. The numbered load of `broky verify` runs beside
 //! it. That load shows whether the cluster itself has kept its promises. The command reaches the nodes through the fault
-//! proxy, so that faults can aim at its [`connections`].
+//! proxy, so that faults can aim at its [`connections`]. Other faults aim at its [`calls`].
 
+mod calls;
 mod connections;
 mod flood;
 mod injector;
@@ -11,10 +12,12 @@ mod plan;
 mod program;
 mod report;
 mod silence;
+mod traces;
 
 use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::Write as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -29,13 +32,15 @@ use broky_shell::{open_files, say};
 use clap::ValueEnum as _;
 use tokio::runtime::Builder;
 
+use self::calls::Calls;
 use self::connections::Connections;
 use self::injector::Injector;
 use self::plan::{Kind, Plan};
 use self::program::Program;
 use self::report::{End, Findings, Report, code_after};
-use crate::local::{Nodes, Setup, default_workers};
-use crate::verify::{Load, Timeline};
+use self::traces::Traces;
+use crate::local::{Nodes, Setup, default_workers, watch};
+use crate::verify::{Load, Timeline, Verdict};
 
 /// Random seeds lie below this number, so that they are easy to type.
 const SEEDS: u64 = 1_000_000;
@@ -79,11 +84,14 @@ async fn supervise(args: &ChaosArgs, plan: &Plan) -> anyhow::Result<Report> {
     let mut signals = Signals::of_command()?;
     let timeline = Timeline::new();
     let mark = format!("BROKY_CHAOS_{}_{}", std::process::id(), RandomState::new().hash_one(()));
+    let calls = Calls::new(plan, &timeline);
+    let judged = calls.clone();
     let setup = Setup {
         nodes: plan.nodes,
         workers: args.workers.unwrap_or_else(default_workers),
         has_proxy: Proxy::check_system().is_ok(),
         mark: Some(mark.clone()),
+        judge: Some(Arc::new(move |event| judged.judge(event))),
     };
     timeline.say(format_args!("starting a cluster on this machine: {}", plan.flags()));
     let (mut nodes, mut load) = tokio::select! {
@@ -100,6 +108,8 @@ async fn supervise(args: &ChaosArgs, plan: &Plan) -> anyhow::Result<Report> {
         nodes: &mut nodes,
         command: &mut program,
         connections: &connections,
+        calls: &calls,
+        calm_after: args.calm_after,
         client: load.client(),
         timeline: &timeline,
         records: Vec::new(),
@@ -112,26 +122,39 @@ async fn supervise(args: &ChaosArgs, plan: &Plan) -> anyhow::Result<Report> {
         Err(error) = injector.run() => error.downcast().map_or_else(End::Failure, End::NoRestart),
         never = connections.keep_sampling() => match never {},
     };
+    calls.calm();
     let faults = injector.finish();
     program.stop().await;
     timeline.say("the command has ended");
-    let cluster = match end {
-        End::Signal(_) | End::NoRestart(_) | End::Failure(_) => None,
+    let (cluster, traces) = match end {
+        End::Signal(_) | End::NoRestart(_) | End::Failure(_) => (None, None),
         End::Command(_) | End::Timeout => tokio::select! {
-            verdict = load.finish() => Some(verdict),
+            (verdict, traces) = examine(&mut load, &nodes) => (Some(verdict), traces),
             ending = signals.next() => {
                 end = End::Signal(ending);
-                Some(load.give_up("interrupted"))
+                (Some(load.give_up("interrupted")), None)
             }
         },
     };
     let cluster = cluster.map(|verdict| verdict.with_wait_limit(args.max_wait));
-    let findings = Findings { faults, cluster, command: setup.has_proxy.then(|| connections.summary()) };
+    let command = setup.has_proxy.then(|| connections.summary());
+    let findings = Findings { faults, cluster, command, calls: calls.summary(), traces };
     let report = Report::new(plan, &end, findings, args.max_wait, timeline.events());
     if report.has_cluster_failed {
         timeline.show(nodes.keep_logs());
     }
     Ok(report)
+}
+
+/// Ends broky's own load, and then looks for the traces of the command.
+async fn examine(load: &mut Load, nodes: &Nodes) -> (Verdict, Option<Traces>) {
+    let verdict = load.finish().await;
+    for node in nodes.iter() {
+        if watch::is_ready(&node.admin).await {
+            return (verdict, Traces::read(load.client(), &node.admin).await);
+        }
+    }
+    (verdict, None)
 }
 
 async fn start(setup: &Setup, timeline: &Timeline) -> anyhow::Result<(Nodes, Load)> {

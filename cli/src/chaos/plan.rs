@@ -21,6 +21,7 @@ pub(super) struct Fault {
     pub calm: Duration,
 }
 
+#[derive(Clone)]
 pub(super) struct Plan {
     pub seed: u64,
     /// Sorted, distinct, and not empty.
@@ -31,9 +32,13 @@ pub(super) struct Plan {
 }
 
 impl Plan {
+    /// The faults that come one at a time. Empty when all kinds hit calls.
     pub(super) fn faults(&self) -> impl Iterator<Item = Fault> {
-        let kinds = self.rounds("kind", self.kinds.clone()).enumerate().flat_map(|(number, mut round)| {
-            round.retain(|kind| *kind != Kind::Block || number == 0 || self.kinds.len() == 1);
+        let timed: Vec<_> = self.kinds.iter().copied().filter(|kind| !kind.hits_calls()).collect();
+        let rounds = self.rounds("kind", timed).take_while(|round| !round.is_empty());
+        let kinds = rounds.enumerate().flat_map(|(number, mut round)| {
+            let is_alone = round.len() == 1;
+            round.retain(|kind| *kind != Kind::Block || number == 0 || is_alone);
             // A short run meets one failure of a node, and then the faults that expose the most programs. A hang is the
             // last of these, because a program that still waits would miss the others.
             let first = round.iter().copied().find(|kind| !kind.is_aimed());
@@ -66,7 +71,7 @@ impl Plan {
         })
     }
 
-    fn draw(&self, purpose: fmt::Arguments<'_>) -> u32 {
+    pub(super) fn draw(&self, purpose: fmt::Arguments<'_>) -> u32 {
         let hash = digest(&SHA256, format!("{} {purpose}", self.seed).as_bytes());
         hash.as_ref().iter().take(4).fold(0, |number, byte| number << 8 | u32::from(*byte))
     }

@@ -8,9 +8,11 @@ use broky_shell::say;
 use broky_shell::signals::Ending;
 use serde::Serialize;
 
+use super::calls;
 use super::connections::Summary;
 use super::plan::{Kind, Plan};
 use super::program::RestartError;
+use super::traces::Traces;
 use crate::guard::exit_code;
 use crate::verify::timeline::{Events, millis, show_time};
 use crate::verify::{Outcome, PROMISED_WAIT, Verdict};
@@ -41,6 +43,8 @@ pub(super) struct Findings {
     pub faults: Vec<FaultRecord>,
     pub cluster: Option<Verdict>,
     pub command: Option<Summary>,
+    pub calls: calls::Summary,
+    pub traces: Option<Traces>,
 }
 
 #[derive(Serialize)]
@@ -57,6 +61,9 @@ pub(super) struct Report {
     cluster: Option<Verdict>,
     /// `None` on a system without the fault proxy.
     command: Option<Summary>,
+    calls: calls::Summary,
+    /// `None` when the run was aborted, or the cluster did not answer.
+    traces: Option<Traces>,
     #[serde(skip)]
     pub has_cluster_failed: bool,
     #[serde(flatten)]
@@ -67,11 +74,13 @@ impl Report {
     pub(super) fn new(
         plan: &Plan,
         end: &End,
-        Findings { faults, cluster, command }: Findings,
+        Findings { faults, cluster, command, calls, traces }: Findings,
         max_wait: Option<Duration>,
         events: Events,
     ) -> Self {
-        let when = match faults.len() {
+        let has_only_calls = plan.kinds.iter().all(|kind| kind.hits_calls());
+        let count = if has_only_calls { calls.hits.values().sum() } else { faults.len() as u64 };
+        let when = match count {
             0 => "before the first fault".to_owned(),
             1 => "after 1 fault".to_owned(),
             count => format!("after {count} faults"),
@@ -93,10 +102,8 @@ impl Report {
             End::Command(_) if is_inconclusive => {
                 (NOT_IN_TIME, format!("the command passed {when}, but the check of the cluster could not finish"))
             }
-            End::Command(_) if faults.is_empty() => {
-                (NOT_IN_TIME, format!("nothing was tested: the command ended {when}"))
-            }
-            End::Command(_) if command.is_some_and(|it| !it.tested) => (
+            End::Command(_) if count == 0 => (NOT_IN_TIME, format!("nothing was tested: the command ended {when}")),
+            End::Command(_) if !has_only_calls && command.is_some_and(|it| !it.tested) => (
                 NOT_IN_TIME,
                 "nothing was tested: the command had no connection to BROKY_SERVER during the faults".to_owned(),
             ),
@@ -106,15 +113,18 @@ impl Report {
             End::NoRestart(error) => (error.code(), format!("the command could not start again {when}: {error}")),
             End::Failure(error) => (UNAVAILABLE, format!("the cluster failed {when}: {error:#}")),
         };
+        let is_met = |kind: &Kind| calls.hits.contains_key(kind) || faults.iter().any(|it| it.kind == *kind);
         Self {
             verdict,
             exit_code,
             seed: plan.seed,
             repeat: plan.flags(),
-            untested: plan.kinds.iter().copied().filter(|kind| faults.iter().all(|it| it.kind != *kind)).collect(),
+            untested: plan.kinds.iter().copied().filter(|kind| !is_met(kind)).collect(),
             faults,
             cluster,
             command,
+            calls,
+            traces,
             has_cluster_failed: has_load_failed
                 || matches!(end, End::Failure(_))
                 || is_inconclusive && matches!(end, End::Command(_)),
@@ -132,9 +142,14 @@ impl Report {
                 .for_each(|line| say!("  {}", line.trim_start_matches("verdict: ").trim_start_matches("passed: ")));
         }
         self.command.iter().for_each(|command| self.describe(command));
-        if !self.untested.is_empty() {
-            let kinds: Vec<_> = self.untested.iter().map(Kind::to_string).collect();
-            say!("the run was too short for these faults: {}", kinds.join(", "));
+        self.describe_calls();
+        for (hits_calls, words) in [(false, "the run was too short"), (true, "the command made too few fitting calls")]
+        {
+            let kinds = self.untested.iter().filter(|kind| kind.hits_calls() == hits_calls);
+            let kinds: Vec<_> = kinds.map(Kind::to_string).collect();
+            if !kinds.is_empty() {
+                say!("{words} for these faults: {}", kinds.join(", "));
+            }
         }
         say!("to repeat the faults: broky chaos {} -- COMMAND", self.repeat);
         // The error of these codes is never printed.
@@ -142,6 +157,16 @@ impl Report {
             say!("broky: {}", self.verdict);
         }
         if self.exit_code == 0 { Ok(()) } else { Err(fail(self.exit_code, &self.verdict)) }
+    }
+
+    fn describe_calls(&self) {
+        let hits: Vec<_> = self.calls.hits.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
+        if !hits.is_empty() {
+            say!("calls that a fault has hit: {}", hits.join(", "));
+        }
+        say!("the nodes saw of the command:");
+        say!("  {} repeated deliveries of jobs", self.calls.repeated_jobs);
+        self.traces.iter().for_each(Traces::describe);
     }
 
     fn describe(&self, Summary { connections, longest_silence_ms, longest_silence_fault, .. }: &Summary) {

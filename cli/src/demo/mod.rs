@@ -85,7 +85,7 @@ async fn demo(input: &Arc<Input>, workers: u16, timeline: &Timeline) -> anyhow::
     timeline.say(format_args!(
         "starting three nodes on this machine, with {MEMORY_MIB} MiB for messages and {workers} worker(s) each"
     ));
-    let mut nodes = Nodes::start(&Setup { nodes: 3, workers, has_proxy: false, mark: None }).await?;
+    let mut nodes = Nodes::start(&Setup { nodes: 3, workers, has_proxy: false, mark: None, judge: None }).await?;
     let outcome = async { Demo::start(input, timeline, &nodes).await?.run(&mut nodes).await }.await;
     if outcome.as_ref().is_err_and(|error| !is_broken_pipe(error)) {
         timeline.say(nodes.keep_logs());

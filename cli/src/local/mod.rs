@@ -10,15 +10,16 @@
 mod log;
 pub(crate) mod watch;
 
-use std::io;
+use std::io::{self, BufReader, Read as _, Write as _};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use broky_node::Ports;
+use broky_node::{CallEvent, CallVerdict, Ports};
 use broky_proxy::{Place, Proxy};
 use broky_shell::exit::{CONFIG, FAILED, OrExit as _, fail_with_lines};
 use rustix::process::{Pid, Signal, kill_process};
@@ -46,7 +47,11 @@ pub(crate) struct Setup {
     pub(crate) has_proxy: bool,
     /// A variable by which a guard finds the nodes. A paused node cannot notice the end of its stdin.
     pub(crate) mark: Option<String>,
+    pub(crate) judge: Option<Arc<Judge>>,
 }
+
+/// Decides which calls a fault hits. Each node has a thread for it, so it may block.
+pub(crate) type Judge = dyn Fn(CallEvent) -> CallVerdict + Send + Sync;
 
 /// The nodes `n1`, `n2` and so on. Dropping this value kills them.
 pub(crate) struct Nodes {
@@ -126,7 +131,9 @@ impl Nodes {
         }
         let process = node.command(&self.join, &self.setup).and_then(|mut command| command.spawn());
         let started = process.and_then(|process| {
-            let pid = node.process.insert(process).id();
+            let process = node.process.insert(process);
+            self.setup.judge.iter().try_for_each(|judge| judge_calls(process, judge.clone()))?;
+            let pid = process.id();
             self.proxy.iter().try_for_each(|proxy| proxy.set_up(at, pid))
         });
         started.with_context(|| format!("cannot start {}", node.name)).or_exit(CONFIG)
@@ -264,12 +271,30 @@ impl LocalNode {
         // In its own process group, a node does not get the Ctrl-C of the terminal.
         command.process_group(0);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(self.log.writer()?);
+        if setup.judge.is_some() {
+            command.arg("--under-chaos").stdout(Stdio::piped());
+        }
         Ok(command)
     }
 
     fn log_tail(&self) -> Vec<String> {
         std::iter::once(format!("{} said:", self.name)).chain(self.log.tail()).collect()
     }
+}
+
+/// Answers the events of a node's calls, until the node ends.
+fn judge_calls(node: &mut Child, judge: Arc<Judge>) -> io::Result<()> {
+    let (Some(events), Some(mut verdicts)) = (node.stdout.take(), node.stdin.take()) else {
+        unreachable!("a judged node has two pipes")
+    };
+    let answer = move || {
+        for byte in BufReader::new(events).bytes().map_while(Result::ok) {
+            let Some(event) = CallEvent::of(byte) else { unreachable!("a node has reported the event {byte}") };
+            // The write fails when the node has just ended.
+            let _ = verdicts.write_all(&[judge(event) as u8]);
+        }
+    };
+    std::thread::Builder::new().name("broky-calls".to_owned()).spawn(answer).map(drop)
 }
 
 /// The default number of worker threads for each node. It is small, because all nodes share this machine.

@@ -3,7 +3,7 @@
 mod directory;
 pub(crate) mod logging;
 
-use std::io;
+use std::io::{self, Read as _};
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use broky_flags::serve::ServeArgs;
 use broky_net::port::{MORE_FILES, clients_max, files_max};
 use broky_net::tls::{NodeFiles, NodeTls};
 use broky_node::platform::host_name;
-use broky_node::{Access, End, LimitSource, MemoryLimit, Node, NodeConfig, StartError};
+use broky_node::{Access, End, Harness, LimitSource, MemoryLimit, Node, NodeConfig, StartError};
 use broky_proto::id::VBucketCount;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_ring::member::{Copies, REPLICAS_MAX};
@@ -76,7 +76,8 @@ pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
     // node. Without a handler, that would kill the process without a clean stop.
     let mut end = runtime.block_on(async { StopRequest::new(exposed) })?;
     if args.stop_with_stdin {
-        stop_with_stdin(end.stdin_ended.clone())?;
+        config.harness = args.under_chaos.then(|| Arc::new(Harness::new(io::stdout())));
+        stop_with_stdin(end.stdin_ended.clone(), config.harness.clone())?;
     }
     let mut node = Node::begin(config).map_err(not_started)?;
     let mut is_abandoned = false;
@@ -364,10 +365,12 @@ fn warn_of_limits(memory: usize) {
 ///
 /// Linux can also signal a process when its parent dies (`PR_SET_PDEATHSIG`), but the parent would need unsafe code to
 /// set that up. If the node set it up after starting, the parent could already be dead, and no signal would come.
-fn stop_with_stdin(ended: Arc<Notify>) -> io::Result<()> {
+fn stop_with_stdin(ended: Arc<Notify>, harness: Option<Arc<Harness>>) -> io::Result<()> {
     let watch = move || {
         // Treat a read error like the end of stdin.
-        let _ = io::copy(&mut io::stdin().lock(), &mut io::sink());
+        for byte in io::stdin().lock().bytes().map_while(Result::ok) {
+            harness.iter().for_each(|harness| harness.handle_verdict(byte));
+        }
         ended.notify_one();
         std::thread::sleep(ORPHAN_STOP);
         std::process::exit(FAILED.into());

@@ -1,6 +1,8 @@
 //! Tests of `broky chaos`: its faults are real and repeatable, and it leaves no process or file behind.
 
 use std::fs;
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
@@ -100,6 +102,63 @@ fn crashes_leave_no_thread_and_a_failed_restart_is_no_fault_of_the_cluster() {
     fs::remove_file(&program).unwrap();
     let ended = chaos.wait().with_code(127).saying("the command could not start again");
     assert!(!ended.stderr.contains("the cluster failed"), "{}", ended.stderr);
+}
+
+#[test]
+fn retry_without_a_key_is_stored_twice_and_reported() {
+    let _turn = take_turn();
+    let folder = folder("calls");
+    let mut chaos = chaos("--faults lose,refuse --json report", r#"echo "${BROKY_SERVER%%,*}"; read -r _"#);
+    let mut chaos = Process::start(chaos.current_dir(&folder));
+    let address = chaos.read_line();
+    let push = |number: u32| {
+        let mut socket = TcpStream::connect(address.trim()).unwrap();
+        let head = "POST /v1/push/orders HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: 2";
+        write!(socket, "{head}\r\n\r\n{number:02}").unwrap();
+        std::io::read_to_string(socket).unwrap().starts_with("HTTP/1.1 200")
+    };
+    (0..10).for_each(|number| while !push(number) {});
+    chaos.finish(b"\n").with_code(0).saying("messages equal an earlier one, first orders");
+    let report = report(&folder);
+    let (hits, traces) = (&report["calls"]["hits"], &report["traces"]);
+    assert!(hits["refuse"].as_u64() > Some(0) && hits["lose"].as_u64() > Some(0), "{hits}");
+    assert_eq!(traces["stored_twice"], hits["lose"]);
+    assert_eq!(traces["messages"], 10 + hits["lose"].as_u64().unwrap());
+}
+
+#[test]
+fn worker_of_a_library_meets_a_repeat_and_its_leftovers_are_reported() {
+    let _turn = take_turn();
+    let folder = folder("repeat");
+    let script = r#"echo later | "$0" enqueue packers --delay 1h
+        touch runs
+        "$0" work packers -- sh -c 'cat >> runs; echo >> runs' &
+        number=0
+        until [ -n "$(grep . runs | sort | uniq -d)" ]; do
+            echo $((number += 1)) | "$0" enqueue packers
+        done"#;
+    let chaos = Process::start(chaos("--faults repeat --json report", script).current_dir(&folder));
+    chaos.wait().with_code(0).saying("unsettled jobs of packers");
+    let report = report(&folder);
+    assert!(report["calls"]["repeated_jobs"].as_u64() > Some(0), "{report}");
+    assert_eq!(report["traces"]["unsettled"]["packers"]["scheduled"], 1);
+}
+
+#[test]
+fn crash_spares_the_last_check_of_a_command() {
+    let _turn = take_turn();
+    let folder = folder("calm");
+    let script = r#"[ -e pushed ] || { echo chair | "$0" push orders && touch pushed; }; read -r _"#;
+    let chaos = Process::start(chaos("--faults crash --hold 100ms", script).current_dir(&folder));
+    chaos.until_said("the faults pause for up to 30.0 s");
+    chaos.finish(b"\n").with_code(0);
+}
+
+#[test]
+fn no_fault_begins_after_the_calm() {
+    let _turn = take_turn();
+    let chaos = Process::start(&mut chaos("--calm-after 1ms --faults restart,refuse --timeout 3s", "sleep 600"));
+    chaos.wait().with_code(75).saying("was stopped before the first fault");
 }
 
 #[test]

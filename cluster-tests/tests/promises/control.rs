@@ -47,6 +47,7 @@ async fn health(connection: &mut Connection, method: &str, service: &str) -> Cal
 
 const SERVING: [u8; 2] = [8, 1];
 const NOT_SERVING: [u8; 2] = [8, 2];
+const SERVICE_UNKNOWN: [u8; 2] = [8, 3];
 
 async fn health_is_serving_until_the_node_stops(workers: u16) {
     let node = TestNode::start(workers);
@@ -69,7 +70,9 @@ async fn health_of_an_unknown_service_is_not_found(workers: u16) {
     let mut connection = Connection::open(node.address()).await;
     let end = health(&mut connection, "Check", "no.such.Service").await.end().await;
     assert_eq!(end.status, Some(5));
-    drop(connection);
+    let mut watch = health(&mut connection, "Watch", "no.such.Service").await;
+    assert_eq!(watch.next_bytes().await.unwrap(), SERVICE_UNKNOWN[..]);
+    drop((watch, connection));
     node.until_nothing_is_left().await;
     node.stop().await;
 }

@@ -25,6 +25,7 @@ mod pubsub;
 mod pubsub_batches;
 mod pubsub_jobs;
 mod pubsub_lag;
+mod pubsub_requests;
 mod queues;
 mod restart;
 mod resume;

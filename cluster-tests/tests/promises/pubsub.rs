@@ -7,6 +7,7 @@ use broky_cluster_tests::http::{EventStream, call};
 use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::wait::in_time;
 use broky_node::Access;
+use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_proto::pubsub_v1::pub_sub_client::PubSubClient;
 use broky_proto::pubsub_v1::subscribe_request::Start;
 use broky_proto::pubsub_v1::{Batch, GetRequest, PushBatchRequest, PushRequest, SubscribeRequest, TakeRequest};
@@ -369,5 +370,58 @@ async fn users_have_their_permissions_and_their_own_retry_keys() {
     let take = with_metadata(take, "authorization", "Bearer c");
     assert_fails(client.0.clone().take(take).await, Code::PermissionDenied, "DENIED");
     subscribe("Bearer c").await.unwrap();
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn largest_message_fits_into_the_receive_limit_of_a_stock_client() {
+    let node = TestNode::start_with(1, |config| config.message_bytes_max = MESSAGE_BYTES_HARD_MAX);
+    let client = Client::of(&node).await;
+    // Uneven offsets make a long token.
+    for round in 0..40 {
+        let keys = (0..1_024).map(|key| format!("other.{}", key * round * round % 3_000));
+        let messages = keys.map(|key| PushRequest { key, ..Default::default() }).collect();
+        client.0.clone().push_batch(PushBatchRequest { messages, ..Default::default() }).await.unwrap();
+    }
+    let before = client.live_token().await;
+    assert!(before.len() > 1_024, "{}", before.len());
+    for bytes in [MESSAGE_BYTES_HARD_MAX - 32, 5] {
+        client.push(order("", vec![0; bytes])).await.unwrap();
+    }
+    for short_tokens in [true, false] {
+        let mut token = before.clone();
+        let mut batches = client.subscribe(SubscribeRequest { short_tokens, ..after(&token) }).await.unwrap();
+        let mut has_large = false;
+        loop {
+            let batch = next(&mut batches).await;
+            let has_news = !(batch.resume_token.is_empty() && batch.token_suffix.is_empty());
+            token = if batch.resume_token.is_empty() { token + &batch.token_suffix } else { batch.resume_token };
+            has_large |= !batch.messages.is_empty();
+            if has_large && (short_tokens || has_news) {
+                break;
+            }
+        }
+        let rest = next_with_messages(&mut client.subscribe(after(&token)).await.unwrap()).await;
+        assert_eq!(rest.messages[0].payload.len(), 5, "short_tokens: {short_tokens}");
+    }
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn subscription_begins_at_a_time() {
+    let node = TestNode::start(4);
+    let client = Client::of(&node).await;
+    let mut live = client.subscribe(SubscribeRequest { omit_tokens: true, ..after("") }).await.unwrap();
+    assert_eq!(next(&mut live).await, Batch::default(), "a live subscription says that it is active");
+    let mut stored = Vec::<broky_proto::pubsub_v1::Message>::new();
+    while stored.first().map(|it| it.time_ms) == stored.last().map(|it| it.time_ms) {
+        client.push(order("", "chair")).await.unwrap();
+        stored.extend(next_with_messages(&mut live).await.messages);
+    }
+    let last = stored.pop().unwrap();
+    let since = SubscribeRequest { since_ms: last.time_ms, ..after("") };
+    assert_eq!(next_with_messages(&mut client.subscribe(since.clone()).await.unwrap()).await.messages, [last]);
+    let latest = SubscribeRequest { start: Start::Latest.into(), ..since };
+    assert_fails(client.subscribe(latest).await, Code::InvalidArgument, "either LATEST or since_ms");
     node.stop().await;
 }

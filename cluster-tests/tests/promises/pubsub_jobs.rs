@@ -1,14 +1,14 @@
-//! `PubSub.Take` and `PubSub.Settle`. `scripts/check stubs` adds failovers.
+//! The calls of `PubSub` for jobs. `scripts/check stubs` and `scripts/check service` add failovers.
 
 use std::time::Duration;
 
-use broky_cluster_tests::launch::embedded::TestNode;
+use broky_cluster_tests::launch::embedded::{TestNode, use_few_vbuckets};
 use broky_cluster_tests::wait::in_time;
 use broky_proto::pubsub_v1::settle_request::Outcome;
-use broky_proto::pubsub_v1::{Job, Jobs, SettleRequest, TakeRequest};
+use broky_proto::pubsub_v1::{CancelRequest, EnqueueRequest, Job, JobResponse, Jobs, SettleRequest, TakeRequest};
 use tonic::{Code, IntoRequest, Request, Status};
 
-use crate::pubsub::{Client, assert_fails, order};
+use crate::pubsub::{Client, assert_fails, order, with_metadata};
 
 fn request(member: &str, sequence: u64, ack_deadline_ms: u32) -> TakeRequest {
     TakeRequest {
@@ -18,6 +18,7 @@ fn request(member: &str, sequence: u64, ack_deadline_ms: u32) -> TakeRequest {
         member: member.into(),
         sequence,
         max: 0,
+        create_queue: false,
     }
 }
 
@@ -105,5 +106,127 @@ async fn wrong_take_or_settlement_is_named() {
         assert_fails(settle(&client, request).await, Code::InvalidArgument, words);
     }
     assert!(settle(&client, settlement("a", &job, Outcome::Extend)).await.unwrap());
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn late_ack_without_a_member_ends_the_job() {
+    let node = TestNode::start(1);
+    let client = Client::of(&node).await;
+    client.push(order("", "chair")).await.unwrap();
+    let first = take_one(&client, request("", 0, 500)).await;
+    take_one(&client, request("", 0, 500)).await;
+    assert!(settle(&client, settlement("", &first, Outcome::Ack)).await.unwrap());
+    let counts = node.client().await.jobs("mail").counts().await.unwrap();
+    assert_eq!(counts.waiting + counts.running, 0);
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn gaps_of_a_lost_answer_come_again() {
+    let node = TestNode::start(1);
+    let client = Client::of(&node).await;
+    let take_at = async |sequence, timeout| {
+        let options = [("when_full", "drop_oldest"), ("backlog_max", "65536"), ("ack_deadline_ms", "600000")];
+        let options = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        let request = TakeRequest { options, ..request("a", sequence, 0) };
+        take(&client, with_metadata(request, "grpc-timeout", timeout)).await
+    };
+    let mut sequence = 1;
+    while take_at(sequence, "400m").await.is_err() {}
+    for _ in 0..100 {
+        client.push(order("", vec![0; 10_000])).await.unwrap();
+    }
+    let lossy = loop {
+        sequence += 1;
+        let taken = take_at(sequence, "1M").await.unwrap();
+        if !taken.gaps.is_empty() {
+            break taken;
+        }
+    };
+    assert_eq!(take_at(sequence, "1M").await.unwrap(), lossy);
+    node.stop().await;
+}
+
+fn reminder(retry_key: &str) -> EnqueueRequest {
+    let group = "mail".into();
+    EnqueueRequest {
+        group,
+        create_queue: true,
+        payload: "tea".into(),
+        retry_key: retry_key.into(),
+        ..Default::default()
+    }
+}
+
+async fn enqueue(client: &Client, request: impl IntoRequest<EnqueueRequest>) -> Result<JobResponse, Status> {
+    Ok(in_time("an answer", client.0.clone().enqueue(request)).await?.into_inner())
+}
+
+#[tokio::test]
+async fn enqueue_that_is_retried_at_other_nodes_adds_one_job() {
+    let nodes = TestNode::start_cluster(&["a", "b", "c"], 1, use_few_vbuckets).await;
+    let mut responses = Vec::new();
+    for node in &nodes {
+        let job = EnqueueRequest { name: "tea".into(), delay_ms: 600_000, ..reminder("17") };
+        responses.push(enqueue(&Client::of(node).await, job).await.unwrap());
+    }
+    assert!(responses.iter().all(|it| it.outcome == "ADDED" && it.id == responses[0].id), "{responses:?}");
+    let client = Client::of(&nodes[0]).await;
+    let named = |retry_key| EnqueueRequest { name: "tea".into(), ..reminder(retry_key) };
+    assert_eq!(enqueue(&client, named("18")).await.unwrap().outcome, "IGNORED");
+    let jobs = nodes[0].client().await.jobs("mail");
+    assert_eq!(jobs.counts().await.map(|it| (it.scheduled, it.waiting)).unwrap(), (1, 0));
+
+    let replaced = enqueue(&client, EnqueueRequest { replace: true, ..named("19") }).await.unwrap();
+    let job = take_one(&client, TakeRequest { group: "mail".into(), ..Default::default() }).await;
+    let message = job.message.unwrap();
+    assert_eq!((&*replaced.outcome, &*job.name, &*message.key), ("REPLACED", "tea", "mail"));
+    assert_eq!(message.id, replaced.id);
+}
+
+#[tokio::test]
+async fn schedule_runs_until_it_is_cancelled() {
+    let node = TestNode::start(4);
+    let client = Client::of(&node).await;
+    let take = TakeRequest { group: "mail".into(), create_queue: true, ..Default::default() };
+    let schedule = EnqueueRequest { name: "tea".into(), every_ms: 100, ..reminder("") };
+    let (first, added) = tokio::join!(take_one(&client, take.clone()), enqueue(&client, schedule));
+    assert!(!added.unwrap().next_due_ms.is_empty());
+    settle(&client, settlement("", &first, Outcome::Ack)).await.unwrap();
+    let second = take_one(&client, take).await;
+    let cancel = CancelRequest { group: "mail".into(), name: "tea".into(), retry_key: "17".into() };
+    for _ in 0..2 {
+        let cancelled = in_time("an answer", client.0.clone().cancel(cancel.clone())).await.unwrap();
+        assert_eq!(cancelled.into_inner().outcome, "RUNNING");
+    }
+    settle(&client, settlement("", &second, Outcome::Ack)).await.unwrap();
+    let counts = node.client().await.jobs("mail").counts().await.unwrap();
+    assert_eq!(counts.waiting + counts.scheduled + counts.running, 0);
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn wrong_enqueue_is_named_and_adds_no_job() {
+    let node = TestNode::start(1);
+    let client = Client::of(&node).await;
+    let missing = EnqueueRequest { create_queue: false, ..reminder("") };
+    assert_fails(enqueue(&client, missing).await, Code::FailedPrecondition, "no group has this name");
+    let repeated = with_metadata(reminder(""), "grpc-previous-rpc-attempts", "1");
+    assert_fails(enqueue(&client, repeated).await, Code::Unknown, "retry_key");
+    let named = || EnqueueRequest { name: "tea".into(), ..reminder("") };
+    let invalid = [
+        (EnqueueRequest { cron: "61 * * * *".into(), ..named() }, "61"),
+        (EnqueueRequest { cron: "0 3 * * *".into(), zone: "Mars/Base".into(), ..named() }, "Mars/Base"),
+        (EnqueueRequest { cron: "0 3 * * *".into(), every_ms: 1_000, ..named() }, "either"),
+        (EnqueueRequest { every_ms: 1_000, ..reminder("") }, "name"),
+        (EnqueueRequest { priority: 10, ..named() }, "priority"),
+        (EnqueueRequest { payload: vec![0; 2 << 20].into(), ..named() }, "MESSAGE_TOO_LARGE"),
+    ];
+    for (request, words) in invalid {
+        assert_fails(enqueue(&client, request).await, Code::InvalidArgument, words);
+    }
+    assert_eq!(enqueue(&client, named()).await.unwrap().outcome, "ADDED");
+    assert_eq!(node.client().await.jobs("mail").counts().await.map(|it| (it.waiting, it.scheduled)).unwrap(), (1, 0));
     node.stop().await;
 }

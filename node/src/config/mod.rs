@@ -20,6 +20,7 @@ use thiserror::Error;
 
 pub use self::origin::{Origin, OriginError};
 use crate::access::Access;
+use crate::chaos::Harness;
 use crate::memory::limits::{MEMORY_BYTES_DEFAULT, MemoryLimit};
 use crate::platform::CORES;
 
@@ -134,6 +135,8 @@ pub struct NodeConfig {
     /// [`AuditRecord`](crate::AuditRecord)s. Test checkers read it after a run. Default: none. The file grows without a
     /// bound.
     pub audit: Option<PathBuf>,
+    /// The `broky chaos` that may break the calls of this node's clients. Default: none.
+    pub harness: Option<Arc<Harness>>,
 }
 
 impl NodeConfig {
@@ -191,6 +194,7 @@ impl NodeConfig {
             allowed_origins: Vec::new(),
             allowed_hosts: Vec::new(),
             audit: None,
+            harness: None,
         }
     }
 

@@ -20,7 +20,7 @@ pub(super) enum Kind<'a> {
     /// A push over HTTP. The key counts together with the messages. Otherwise two programs that both use the key "1" would lose
     /// each other's messages.
     Http,
-    /// An enqueue or a cancellation over HTTP. The key counts together with these terms and the message.
+    /// An enqueue or a cancellation. The key counts together with these terms and the message.
     Order(&'a [u8]),
     /// `PubSub.Push`. The key counts for one key and key_partition, because another one can have another vbucket.
     Message(&'a Message),

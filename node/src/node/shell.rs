@@ -343,6 +343,7 @@ impl Shell {
             shared_links: shared_links.clone(),
             cluster_time: self.control.cluster_time(),
             access: self.config.access.clone(),
+            harness: self.config.harness.clone(),
             facts: self.facts.clone(),
             allowances: self.exchange.allowances().clone(),
             errands: self.errands.clone(),

@@ -21,6 +21,7 @@ use super::logins::Logins;
 use super::service::Service;
 use super::{OnDrop, Session, StopWatch, Worker, WorkerConfig};
 use crate::access::{Access, Credential, User};
+use crate::chaos::Harness;
 use crate::facts::shortages::Cause;
 use crate::memory::account::{Account, Charge, Crowding, Purpose};
 use crate::memory::unsent::Unsent;
@@ -91,6 +92,7 @@ pub(super) struct Clients {
     pub(crate) topology: watch::Receiver<TopologyResponse>,
     pub(super) service: Arc<Service>,
     pub(crate) access: Arc<Access>,
+    pub(super) harness: Option<Arc<Harness>>,
     pub(super) account: Arc<Account>,
     pub(super) decoding: Decoding,
     pub(super) load: Arc<Load>,
@@ -103,6 +105,7 @@ impl Clients {
             topology: config.topology.clone(),
             service: Arc::default(),
             access: config.access.clone(),
+            harness: config.harness.clone(),
             account: config.account.clone(),
             decoding: Decoding::default(),
             load: Arc::default(),

@@ -15,6 +15,7 @@ use super::mqtt::Mqtt;
 use super::{FromWorker, Gateway, Groups, InTransit, SharedLinks, Worker};
 use crate::access::Access;
 use crate::allowances::Allowances;
+use crate::chaos::Harness;
 use crate::facts::Facts;
 use crate::memory::account::Account;
 use crate::threads::{Task, spawn};
@@ -58,6 +59,7 @@ pub(crate) struct WorkerConfig {
     pub cluster_time: Arc<ClusterTime>,
     /// The users and their permissions.
     pub access: Arc<Access>,
+    pub harness: Option<Arc<Harness>>,
     /// The state that coordinators share with the control thread.
     pub facts: Arc<Facts>,
     pub allowances: Arc<Allowances>,

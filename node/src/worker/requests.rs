@@ -17,6 +17,7 @@ use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
 
 use super::bulk::{Intake, Pacer, SmallTraffic};
+use super::session::note_push;
 use super::{Gauge, Worker, WorkerConfig, now_unix_ns};
 use crate::access::User;
 use crate::helpers::latency::Timer;
@@ -97,6 +98,9 @@ impl Worker {
     ) -> Result<PushTicket, Refusal> {
         let mut push = scan(&request, self.pushes.message_bytes_max)?;
         push.other_form = other_form;
+        if let Some(harness) = &self.clients.harness {
+            note_push(harness, &request, &push);
+        }
         gauge.note_pushed(
             user.full_name(),
             || request.len(),

@@ -61,6 +61,7 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Arc<Worker> {
         dialler: broky_control::Dialler::default(),
         cluster_time: Arc::default(),
         access: Arc::new(access),
+        harness: None,
         facts: Facts::open(None),
         allowances: Arc::default(),
         errands: Errands::open().0,

@@ -9,6 +9,7 @@ use http::HeaderMap;
 use http_body::{Body, Frame};
 
 use super::consume::Consume;
+use super::early::Awaited;
 use super::heartbeats::Heartbeats;
 use super::push::PushStream;
 use super::standard::StandardBody;
@@ -35,6 +36,7 @@ pub(crate) enum ServerBody {
     Standard(StandardBody),
     /// The answer to a request of the HTTP API.
     Http(HttpBody),
+    Awaited(Awaited),
 }
 
 impl Body for ServerBody {
@@ -51,6 +53,10 @@ impl Body for ServerBody {
             }
             Self::Standard(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
             Self::Http(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
+            Self::Awaited(awaited) => {
+                *body = ready!(awaited.poll_body(cx));
+                return Pin::new(body).poll_frame(cx);
+            }
             Self::PushStream(stream) => stream.poll_next(cx),
             Self::Subscribe(stream) => stream.poll_next(cx),
             Self::Consume(stream) => stream.poll_next(cx),
@@ -70,9 +76,12 @@ impl Body for ServerBody {
         match self {
             Self::Empty => true,
             Self::Unary(message, trailers) => message.is_none() && trailers.is_none(),
-            Self::PushStream(_) | Self::Subscribe(_) | Self::Consume(_) | Self::Topology(_) | Self::Heartbeats(_) => {
-                false
-            }
+            Self::PushStream(_)
+            | Self::Subscribe(_)
+            | Self::Consume(_)
+            | Self::Topology(_)
+            | Self::Heartbeats(_)
+            | Self::Awaited(_) => false,
             Self::Standard(body) => body.is_end_stream(),
             Self::Http(body) => body.is_end_stream(),
         }

@@ -9,6 +9,7 @@ use broky_net::http2::{Broken, KeepAlive, Server, Traffic, Window, respond};
 use super::connection::KEEP_ALIVE;
 use super::crowd::{Crowd, SUBSCRIBE};
 use super::deadline::Deadline;
+use super::early::{PINGS_HEADER, SILENCE_MAX};
 use super::pubsub;
 use super::service::ClientService;
 use super::small::SmallFrames;
@@ -36,9 +37,7 @@ const SEND_BUFFER_BYTES: usize = 256 << 10;
 /// While the node stalls, the deadlines of all calls of a client can expire.
 const RESETS_PENDING_MAX: usize = STREAMS_MAX as usize;
 const RESETS_OF_OURS_MAX: usize = 256;
-/// With this header, a proxy asks for frequent pings. Its short time-out for reads then ends only the calls of a frozen node.
-const PINGS_HEADER: &str = "broky-pings";
-const FREQUENT_PINGS: KeepAlive = KeepAlive { interval: Duration::from_secs(2), timeout: Duration::from_secs(58) };
+const FREQUENT_PINGS: KeepAlive = KeepAlive { interval: SILENCE_MAX, timeout: Duration::from_secs(58) };
 const WATCH: &str = "/grpc.health.v1.Health/Watch";
 
 /// Serves the calls of a connection until the connection ends.

@@ -13,6 +13,7 @@ mod consume;
 mod copies;
 mod crowd;
 mod deadline;
+mod early;
 mod heartbeats;
 mod http2;
 mod lobby;

@@ -15,6 +15,7 @@ use super::ask::{responders, upgraded, value};
 use super::body::ServerBody;
 use super::consume::Consume;
 use super::copies::copies;
+use super::early::{PINGS_HEADER, with_early_headers};
 use super::heartbeats::Coverage;
 use super::pubsub;
 use super::push::{PushStream, push};
@@ -39,7 +40,7 @@ pub(super) struct ClientService {
     pub(super) member_flag: Arc<AtomicBool>,
 }
 
-type Answer = Pin<Box<dyn Future<Output = Response<ServerBody>> + Send>>;
+pub(super) type Answer = Pin<Box<dyn Future<Output = Response<ServerBody>> + Send>>;
 
 impl ClientService {
     pub(super) fn call(
@@ -67,8 +68,9 @@ impl ClientService {
             return ready(not_grpc(StatusCode::UNSUPPORTED_MEDIA_TYPE));
         }
         self.connection.note_call(request.headers());
+        let asks_for_pings = request.headers().contains_key(PINGS_HEADER);
         let service = self.clone();
-        Box::pin(async move {
+        let answer = Box::pin(async move {
             let session = service.connection.session(request.headers()).await;
             if let Some(method) = pubsub::Method::of(request.uri().path()) {
                 return Box::pin(method.respond(session, request, service.small.clone()))
@@ -80,7 +82,8 @@ impl ClientService {
                 Err(_) if request.uri().path().starts_with(HEALTH) => service.call_standard(request).await,
                 Err(refusal) => refuse(refusal),
             }
-        })
+        });
+        if asks_for_pings { Box::pin(with_early_headers(answer)) } else { answer }
     }
 
     fn route(&self, session: Session, request: Request<Received>) -> Answer {

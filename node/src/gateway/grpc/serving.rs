@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::Health;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
@@ -39,7 +39,15 @@ impl Health for Checks {
             let is_last = may_end && report.as_ref().is_ok_and(|it| it.status() != ServingStatus::Serving);
             stream::iter([report]).chain(stream::once(end()).take(is_last.into()))
         };
-        Ok(self.0.watch(request).await?.map(|reports| reports.flat_map(with_end).boxed()))
+        match self.0.watch(request).await {
+            Ok(response) => Ok(response.map(|reports| reports.flat_map(with_end).boxed())),
+            // gRFC A17: the call stays open. A node never gains a name.
+            Err(status) if status.code() == Code::NotFound => {
+                let unknown = HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() };
+                Ok(Response::new(stream::iter([Ok(unknown)]).chain(stream::pending()).boxed()))
+            }
+            Err(status) => Err(status),
+        }
     }
 }
 

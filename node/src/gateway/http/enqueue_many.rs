@@ -1,6 +1,5 @@
 //! `POST /v1/groups/NAME/enqueue-many`: several jobs share one commit, and each has its own outcome.
 
-use broky_group::GROUP_NAME_BYTES_MAX;
 use broky_proto::error::Refusal;
 use broky_proto::job::NEW_JOBS_MAX;
 use broky_proto::v1::{ErrorCode, JobResult, JobsAction, JobsRequest, NewJob};
@@ -14,7 +13,8 @@ use super::push::{Repeats, check_untraced};
 use super::query::Query;
 use super::queue::{numbered, order, write_result};
 use super::read::{RequestBody, check_encoding, read_body};
-use crate::gateway::trace::{add_trace, trace_of};
+use crate::gateway::order::trace_job;
+use crate::gateway::trace::trace_of;
 use crate::memory::account::{Charge, Purpose};
 use crate::worker::Session;
 
@@ -35,16 +35,14 @@ pub(super) async fn serve(
     check_encoding(headers)?;
     let body = read_body(session, body, ErrorCode::BatchTooLarge).await?;
     let (lines, _charge) = parse(session, &lines::turn_for(session, body).await)?;
-    // A retry has another trace, so the caller's id must not depend on it.
     let terms = |line: &JsonMessage| NewJob { name: line.name.clone(), ..NewJob::default() };
     let names: Vec<u8> = lines.iter().flat_map(|line| terms(line).encode_length_delimited_to_vec()).collect();
     let messages: Vec<_> = lines.iter().map(|line| &line.message).collect();
     let numbered = numbered(session, &repeats, &names, &messages).await?;
     let trace = trace_of(headers);
-    let bytes_max = (session.topology().borrow().message_bytes_max as usize).saturating_sub(GROUP_NAME_BYTES_MAX);
     let job = |mut line: JsonMessage| {
         line.message.ttl_ms = line.ttl_ms();
-        add_trace(&mut line.message, &trace, bytes_max);
+        trace_job(session, &mut line.message, &trace);
         NewJob { message: Some(line.message), name: line.name, ..NewJob::default() }
     };
     let new_jobs = lines.into_iter().map(job).collect();

@@ -250,6 +250,7 @@ fn take(group: String, mut query: Query) -> Result<JobsRequest, Failure> {
         member_name: taker.name,
         action: JobsAction::Take.into(),
         is_queue: query.switch("queue")?,
+        confirms_gaps: query.switch("confirm_gaps")?,
         max: query.number("max")?.unwrap_or(1),
         wait_ms: query.number("wait_ms")?.unwrap_or(WAIT_MS_DEFAULT),
         patterns: query.all("pattern"),
@@ -258,7 +259,7 @@ fn take(group: String, mut query: Query) -> Result<JobsRequest, Failure> {
         ..JobsRequest::default()
     };
     query
-        .finish("max, wait_ms, member, name, sequence, queue, pattern, stale, and the options of a group")
+        .finish("max, wait_ms, member, name, sequence, confirm_gaps, queue, pattern, stale, and the options of a group")
         .map(|()| request)
 }
 

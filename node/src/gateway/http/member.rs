@@ -10,6 +10,7 @@ use broky_proto::error::Refusal;
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::{ConsumeRequest, ConsumeResponse, ErrorCode, GroupDefinition, JobsAction, JobsRequest, Join};
+use broky_ring::level::Level;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderValue, Response, StatusCode};
@@ -70,11 +71,13 @@ pub(super) async fn join(session: &Session, group: String, mut query: Query) -> 
     let request = Bytes::from(ConsumeRequest { request: Some(Request::Join(join)) }.encode_to_vec());
     // The end of the requests would tell the coordinator that the member has gone.
     let mut membership = session.join(stream::iter([Ok(request)]).chain(stream::pending()), String::new());
-    let first = tokio::time::timeout(JOIN_TIMEOUT, next_line(&mut membership)).await;
+    // A node of 0.7.0 refuses a take with `confirm_gaps`.
+    let confirms_gaps = session.has_level(Level::KEEPING);
+    let first = tokio::time::timeout(JOIN_TIMEOUT, next_line(&mut membership, confirms_gaps)).await;
     let first = first.ok().flatten().ok_or_else(unconfirmed)??;
-    let rest = stream::unfold(Some(membership), |membership| async move {
+    let rest = stream::unfold(Some(membership), move |membership| async move {
         let mut membership = membership?;
-        Some(match next_line(&mut membership).await? {
+        Some(match next_line(&mut membership, confirms_gaps).await? {
             Ok(line) => (line, Some(membership)),
             Err(refusal) => (line("end", |json| Failure::from(refusal).describe(json)), None),
         })
@@ -104,11 +107,13 @@ pub(super) fn write_limits(json: &mut Json, definition: &GroupDefinition) {
 }
 
 /// The line for the coordinator's next response. `None` when the member has left.
-async fn next_line(membership: &mut Membership) -> Option<Result<Bytes, Refusal>> {
+async fn next_line(membership: &mut Membership, confirms_gaps: bool) -> Option<Result<Bytes, Refusal>> {
     let framed = poll_fn(|cx| membership.poll_next(cx)).await?;
     let response = framed.and_then(|it| ConsumeResponse::decode(it.slice(PREFIX_LEN..)).map_err(|_| unconfirmed()));
     Some(response.map(|response| match response.definition {
-        Some(definition) => line("joined", |json| write_limits(json, &definition)),
+        Some(definition) => {
+            line("joined", |json| write_limits(json.field("confirm_gaps", &confirms_gaps), &definition))
+        }
         None => line("heartbeat", |_| ()),
     }))
 }

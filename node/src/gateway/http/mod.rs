@@ -32,6 +32,7 @@ use std::sync::Arc;
 use broky_proto::error::Refusal;
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
+use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body::Body as _;
 use percent_encoding::percent_decode_str;
@@ -46,8 +47,9 @@ pub use self::lines::{JsonMessage, message_of_json};
 pub(crate) use self::pages::WebPages;
 use self::query::Query;
 use self::read::RequestBody;
+use crate::chaos::TIMED_OUT;
 use crate::memory::account::Purpose;
-use crate::worker::Connection;
+use crate::worker::{Connection, Session};
 
 /// The paths of all routes begin with this text.
 pub(super) const PREFIX: &str = "/v1/";
@@ -177,6 +179,32 @@ async fn call(
     }
     let session = session?;
     let _query = session.account().take(Purpose::Request, query.bytes())?;
+    if session.harness().is_some() && route.is_write() {
+        return Box::pin(write_under_chaos(session, route, query, &head, body)).await;
+    }
+    serve_route(session, route, query, &head, body).await
+}
+
+/// A fault has the answer of a proxy that has waited in vain.
+async fn write_under_chaos(
+    session: Session,
+    route: Route,
+    query: Query,
+    head: &Parts,
+    body: RequestBody,
+) -> Result<Response<HttpBody>, Failure> {
+    let write = serve_route(session.clone(), route, query, head, body);
+    let served = session.write_under_chaos(write, |it| it.as_ref().is_ok_and(|it| it.status().is_success())).await;
+    served.unwrap_or_else(|| Ok(HttpBody::Whole(TIMED_OUT.into()).respond(StatusCode::GATEWAY_TIMEOUT, "text/plain")))
+}
+
+async fn serve_route(
+    session: Session,
+    route: Route,
+    query: Query,
+    head: &Parts,
+    body: RequestBody,
+) -> Result<Response<HttpBody>, Failure> {
     match route {
         Route::Push(key) => push::push_one(session, key, query, &head.headers, body).await,
         Route::PushLines => push::push_lines(session, query, &head.headers, body).await,
@@ -185,7 +213,7 @@ async fn call(
         Route::Request(key) => request::request(session, key, query, &head.headers, body).await,
         Route::Value(key) => values::value(&session, key, query, &head.headers).await,
         // This future is by far the largest. Without the box, each request of any route would allocate its size.
-        Route::Jobs(group, verb) => Box::pin(jobs::serve(session, group, verb, query, &head, body)).await,
+        Route::Jobs(group, verb) => Box::pin(jobs::serve(session, group, verb, query, head, body)).await,
         Route::Subscribe => unreachable!("a subscription was answered"),
     }
 }
@@ -236,6 +264,11 @@ impl Route {
                 .ok_or_else(|| not_found(path)),
             _ => Err(not_found(path)),
         }
+    }
+
+    /// Whether the route stores messages or jobs.
+    fn is_write(&self) -> bool {
+        matches!(self, Self::Push(_) | Self::PushLines | Self::Jobs(_, Verb::Enqueue | Verb::EnqueueMany))
     }
 
     fn method(&self) -> Method {

@@ -2,12 +2,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use broky_group::{GROUP_NAME_BYTES_MAX, Options};
+use broky_group::Options;
 use broky_proto::error::{Cause, Refusal, Status};
-use broky_proto::job::ENQUEUED;
 use broky_proto::v1::{
     ErrorCode, GroupAction, GroupChange, JobCounts, JobOutcome, JobResult, JobsAction, JobsRequest, Message, NewJob,
-    Schedule,
 };
 use bytes::Bytes;
 use http::{HeaderMap, Response, StatusCode};
@@ -18,8 +16,9 @@ use super::json::Json;
 use super::push::{Repeats, envelope};
 use super::query::Query;
 use super::read::{RequestBody, check_encoding, read_body};
+use crate::gateway::order::{id_of, schedule_of, trace_job, with_numbers};
 use crate::gateway::retry_key::Kind;
-use crate::gateway::trace::{add_trace, trace_of};
+use crate::gateway::trace::trace_of;
 use crate::worker::Session;
 
 /// Enqueues the body as one job.
@@ -40,7 +39,7 @@ pub(super) async fn enqueue(
         name: name(&mut query)?,
         replace: query.switch("replace")?,
         window_ms: query.number("window_ms")?.unwrap_or_default(),
-        schedule: schedule(&mut query)?,
+        schedule: schedule_of(query.number("every_ms")?, query.text("cron")?, query.text("zone")?),
         ..NewJob::default()
     };
     let is_queue = query.switch("create")?;
@@ -51,10 +50,8 @@ pub(super) async fn enqueue(
     )?;
     check_encoding(headers)?;
     message.payload = read_body(session, body, ErrorCode::MessageTooLarge).await?;
-    // A retry has another trace, so the caller's id must not depend on it.
     let numbered = numbered(session, &repeats, &job.encode_to_vec(), &[&message]).await?;
-    let bytes_max = session.topology().borrow().message_bytes_max as usize;
-    add_trace(&mut message, &trace_of(headers), bytes_max.saturating_sub(GROUP_NAME_BYTES_MAX));
+    trace_job(session, &mut message, &trace_of(headers));
     let new_jobs = vec![NewJob { message: Some(message), ..job }];
     let action = JobsAction::Enqueue.into();
     order(session, JobsRequest { group, action, new_jobs, is_queue, ..numbered }, only_result).await
@@ -143,17 +140,6 @@ pub(super) fn name(query: &mut Query) -> Result<Option<String>, Failure> {
     query.one("name")?.map(text).transpose()
 }
 
-fn schedule(query: &mut Query) -> Result<Option<Schedule>, Failure> {
-    let every_ms = query.number("every_ms")?;
-    let cron = query.text("cron")?;
-    let zone = query.text("zone")?;
-    Ok((every_ms.is_some() || cron.is_some() || zone.is_some()).then(|| Schedule {
-        every_ms: every_ms.unwrap_or_default(),
-        cron: cron.unwrap_or_default(),
-        zone: zone.unwrap_or_default(),
-    }))
-}
-
 /// A request with the caller's id and sequence. An `Idempotency-Key` counts together with `terms` and `messages`.
 pub(super) async fn numbered(
     session: &Session,
@@ -166,9 +152,7 @@ pub(super) async fn numbered(
     if let Some(retry_key) = &mut retry_key {
         messages.iter().for_each(|message| retry_key.add_message(message));
     }
-    let ((caller, sequence), other) = repeats.numbers(retry_key.as_ref());
-    let other_caller_id = other.map_or(0, |(caller, _)| caller.0);
-    Ok(JobsRequest { caller_id: caller.0, other_caller_id, sequence: sequence.0, ..JobsRequest::default() })
+    Ok(with_numbers(repeats.numbers(retry_key.as_ref())))
 }
 
 /// Sends an enqueue or a cancellation, and makes the response from its results.
@@ -214,8 +198,8 @@ pub(super) fn write_result(json: &mut Json, result: JobResult) -> Result<StatusC
         JobOutcome::Unspecified => return Err(Failure::new(ErrorCode::Unspecified, "the outcome is unknown")),
     };
     json.field("outcome", outcome);
-    if result.offset > 0 {
-        json.field("id", &format!("{ENQUEUED}:{}", result.offset));
+    if let Some(id) = id_of(&result) {
+        json.field("id", &id);
     }
     if !result.reason.is_empty() {
         json.field("warning", &result.reason);

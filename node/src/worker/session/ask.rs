@@ -16,6 +16,7 @@ use prost::Message as _;
 
 use super::Session;
 use crate::audit::Audit;
+use crate::chaos::CallEvent;
 use crate::memory::account::Purpose;
 use crate::worker::Sought;
 use crate::worker::groups::Groups;
@@ -36,7 +37,11 @@ impl Session {
     pub(crate) async fn jobs_with_definition(&self, request: JobsRequest) -> Result<ConsumeResponse, Refusal> {
         let bytes = request.encoded_len() + request.receipts.len() * RECEIPT_BYTES;
         let _copies = self.account().force(Purpose::Request, bytes);
-        self.ask_group(First::Jobs(self.admit(request).await?)).await
+        let request = self.admit(request).await?;
+        match self.harness() {
+            Some(harness) => Box::pin(self.jobs_under_chaos(harness, request)).await,
+            None => self.ask_group(First::Jobs(request)).await,
+        }
     }
 
     /// Creates, updates or deletes a group.
@@ -44,7 +49,7 @@ impl Session {
         self.ask_group(First::Change(self.admit_change(change)?)).await
     }
 
-    async fn ask_group(&self, request: First) -> Result<ConsumeResponse, Refusal> {
+    pub(super) async fn ask_group(&self, request: First) -> Result<ConsumeResponse, Refusal> {
         self.check_token()?;
         self.check_coordinator(&request)?;
         let mut end = self.call_end();
@@ -154,6 +159,9 @@ impl Session {
     /// Checks the permission for the group, and adds the user's rights for the coordinator. Waits for the user's rate limit.
     pub(super) async fn admit(&self, mut request: JobsRequest) -> Result<JobsRequest, Refusal> {
         group_name(&request.group)?;
+        if let Some(harness) = self.harness().filter(|_| !request.new_jobs.is_empty()) {
+            harness.note(CallEvent::Traffic);
+        }
         if let Some(meter) = self.user.meter.as_ref().filter(|meter| meter.has_rate() && !request.new_jobs.is_empty()) {
             tokio::time::sleep(meter.note_pushed(Instant::now(), 0)).await;
             meter.note_pushed(Instant::now(), request.encoded_len());

@@ -17,6 +17,7 @@ use prost::Message as _;
 use tokio::sync::mpsc;
 
 use super::ask::outcome_of;
+use super::chaos::MemberChaos;
 use super::{Requests, Session};
 use crate::audit::Audit;
 use crate::memory::account::{Charge, Purpose};
@@ -39,6 +40,7 @@ pub(crate) struct Membership {
     responses: Arc<AtomicRefCell<ResponseReceiver>>,
     /// That task sends the first request here. Closing this channel ends the task.
     first: mpsc::Receiver<Box<Unanswered>>,
+    chaos: Option<Arc<MemberChaos>>,
 }
 
 /// The first request of a call, until its response.
@@ -60,8 +62,11 @@ impl Session {
         let responses = Arc::new(AtomicRefCell::new(responses));
         let kept = responses.clone();
         let (unanswered, first) = mpsc::channel(1);
-        spawn(read(self.clone(), requests, agent, call, to_coordinator, unanswered).map(|()| drop(kept)));
-        Membership { end: self.call_end(), responses, first }
+        let chaos = self.harness().map(|harness| Arc::new(MemberChaos::new(harness.clone())));
+        spawn(
+            read(self.clone(), requests, agent, call, to_coordinator, unanswered, chaos.clone()).map(|()| drop(kept)),
+        );
+        Membership { end: self.call_end(), responses, first, chaos }
     }
 }
 
@@ -70,6 +75,9 @@ impl Membership {
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
         self.end.check(cx)?;
         let response = ready!(self.responses.borrow_mut().poll_next(cx));
+        if let (Some(chaos), Some(Ok(framed))) = (&self.chaos, &response) {
+            chaos.note_response(framed);
+        }
         Poll::Ready(response.map(|response| match self.first.try_recv() {
             Ok(first) => first.finish(response),
             Err(_) => response,
@@ -100,6 +108,7 @@ async fn read(
     call: MemberCall,
     requests: mpsc::Sender<Bytes>,
     unanswered: mpsc::Sender<Box<Unanswered>>,
+    chaos: Option<Arc<MemberChaos>>,
 ) {
     let responses = call.responses.clone();
     let reading = async {
@@ -125,8 +134,11 @@ async fn read(
             session.check_token()?;
             // A rejected settlement would let finished jobs run again.
             let request = session.account().force(Purpose::Request, request.len()).attach(request);
-            // Ignore a failed send: it means that the coordinator has already ended the call.
-            let _ = requests.send(request).await;
+            match &chaos {
+                Some(chaos) => Box::pin(chaos.pass(request, &requests, &responses)).await,
+                // Ignore a failed send: it means that the coordinator has already ended the call.
+                None => drop(requests.send(request).await),
+            }
         }
         Ok(())
     };

@@ -24,6 +24,7 @@
 
 mod arrival;
 mod ask;
+mod chaos;
 mod copies;
 mod end;
 mod join;
@@ -50,6 +51,7 @@ use futures_util::Stream;
 use tokio::sync::watch;
 
 pub(crate) use self::arrival::Arrival;
+pub(super) use self::chaos::note_push;
 pub(crate) use self::copies::CopiesAsked;
 pub(crate) use self::end::CallEnd;
 pub(crate) use self::join::Membership;

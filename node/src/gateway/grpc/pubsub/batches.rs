@@ -13,6 +13,7 @@ use std::time::Duration;
 use broky_proto::error::Refusal;
 use broky_proto::frame::{self, PREFIX_LEN};
 use broky_proto::id::VBucketCount;
+use broky_proto::limits::{BATCH_BYTES_MAX, DELIVERY_BYTES_MAX};
 use broky_proto::pubsub_v1::{Batch, SubscribeRequest, subscribe_request};
 use broky_proto::v1::{self, ErrorCode, start::Start};
 use broky_proto::wire::{Fields, Part};
@@ -58,6 +59,10 @@ struct Builder {
     /// Whether the position is whole. A token without a vbucket would continue with the next live message there.
     is_confirmed: bool,
     awaits_values: bool,
+    /// Whether a batch is due even without news. A live reader must learn from when on it misses nothing.
+    owes_first: bool,
+    /// The reader gets no message that was stored before this time, in Unix nanoseconds.
+    since_ns: i64,
     /// Whether the position has changed since the last token.
     has_moved: bool,
     /// `None` unless the reader appends suffixes to its token.
@@ -79,8 +84,16 @@ impl Batches {
         agent: &str,
         deadline: Option<Duration>,
     ) -> Result<Self, Refusal> {
-        let SubscribeRequest { patterns, start, resume_token, key_partitions, omit_tokens, name, short_tokens } =
-            request;
+        let SubscribeRequest {
+            patterns,
+            start,
+            resume_token,
+            key_partitions,
+            omit_tokens,
+            name,
+            short_tokens,
+            since_ms,
+        } = request;
         // An older node does not announce the resumes that it gets.
         let shows_progress = !name.is_empty() && !omit_tokens && session.has_level(Level::KEEPING);
         let mut open = v1::Open {
@@ -89,7 +102,7 @@ impl Batches {
             name: if name.is_empty() { agent.to_owned() } else { name },
             ..v1::Open::default()
         };
-        let start = start_of(&open, start, &resume_token, session.vbuckets())?;
+        let start = start_of(&open, (start, since_ms), &resume_token, session.vbuckets())?;
         let new_position = if session.has_level(Level::KEEPING) { Position::with_patterns } else { Position::new };
         let position = (!omit_tokens).then(|| new_position(&open));
         let subscriber = Subscriber::new(session.user_name(), &open, deadline.filter(|_| shows_progress));
@@ -99,7 +112,8 @@ impl Batches {
         let charge = session.account().take(Purpose::Reader, confirmed.vbuckets as usize * OFFSET_BYTES)?;
         subscriber.into_iter().for_each(|subscriber| deliveries.await_resume(subscriber));
         let suffix = short_tokens.then(Suffix::default);
-        let builder = Builder { suffix, ..Builder::new(&confirmed, &start, position) };
+        let since_ns = if since_ms == 0 { i64::MIN } else { since_ms.saturating_mul(1_000_000) };
+        let builder = Builder { suffix, since_ns, ..Builder::new(&confirmed, &start, position) };
         Ok(Self { deliveries, builder, postponed: None, _charge: charge })
     }
 
@@ -110,6 +124,7 @@ impl Batches {
             let Poll::Ready(item) = postponed.take().map_or_else(|| deliveries.poll_encoded(cx), Poll::Ready) else {
                 break;
             };
+            builder.make_room_for(&item);
             if builder.must_end_before(&item)
                 && let Some(batch) = builder.take()
             {
@@ -136,6 +151,8 @@ impl Builder {
             position,
             is_confirmed: false,
             awaits_values: matches!(start, Start::Latest(_)),
+            owes_first: matches!(start, Start::Live(_)),
+            since_ns: i64::MIN,
             has_moved: true,
             suffix: None,
         };
@@ -145,13 +162,24 @@ impl Builder {
         builder
     }
 
+    /// Beside a large message, only a suffix fits into the 4 MiB that a stock client accepts. So a whole token must precede it.
+    fn make_room_for(&mut self, item: &Result<Item<Bytes>, Refusal>) {
+        if matches!(item, Ok(Item::Message(_, message)) if is_large(message))
+            && let Some(suffix) = self.suffix.as_mut().filter(|suffix| suffix.room < 2)
+        {
+            suffix.room = 0;
+            self.has_moved = true;
+        }
+    }
+
     fn must_end_before(&self, item: &Result<Item<Bytes>, Refusal>) -> bool {
         match item {
+            Ok(Item::Message(_, message)) if is_large(message) => true,
             Ok(Item::Message(_, message)) => {
                 !self.messages.is_empty() && self.messages.len() + message.len() > BATCH_BYTES
             }
             Ok(Item::Gaps(_)) => !self.messages.is_empty(),
-            Ok(Item::Rest(_)) => false,
+            Ok(Item::Rest(_)) => is_large(&self.messages),
             Err(_) => true,
         }
     }
@@ -172,6 +200,9 @@ impl Builder {
     fn add_message(&mut self, part: Part, stored: &[u8]) {
         let Ok(fields) = Fields::scan(stored) else { unreachable!("the delivery was scanned") };
         if part == Part::Messages && self.advance(fields.vbucket, fields.offset.saturating_add(1)) == 0 {
+            return;
+        }
+        if fields.ts_broker < self.since_ns {
             return;
         }
         if self.messages.is_empty() {
@@ -214,7 +245,7 @@ impl Builder {
         let position = self.position.as_mut().filter(|_| !self.awaits_values);
         let has_news =
             !self.messages.is_empty() || self.batch != Batch::default() || self.has_moved && position.is_some();
-        if !has_news || !self.is_confirmed {
+        if !self.is_confirmed || !std::mem::take(&mut self.owes_first) && !has_news {
             return None;
         }
         if let Some(position) = position {
@@ -228,7 +259,13 @@ impl Builder {
             }
             self.has_moved = false;
         }
-        let (batch, mut framed) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.messages));
+        let (mut batch, mut framed) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.messages));
+        // The next batch follows at once, and has the token.
+        if framed.len() + batch.encoded_len() > PREFIX_LEN + BATCH_BYTES_MAX && !batch.resume_token.is_empty() {
+            batch.resume_token.clear();
+            self.suffix.iter_mut().for_each(|suffix| suffix.room = 0);
+            self.has_moved = true;
+        }
         framed.reserve_exact(PREFIX_LEN + batch.encoded_len());
         framed.resize(framed.len().max(PREFIX_LEN), 0);
         batch.encode_raw(&mut framed);
@@ -259,11 +296,24 @@ impl Suffix {
     }
 }
 
-fn start_of(open: &v1::Open, start: i32, resume_token: &str, vbuckets: VBucketCount) -> Result<Start, Refusal> {
+fn is_large(message: &[u8]) -> bool {
+    message.len() > DELIVERY_BYTES_MAX
+}
+
+fn start_of(
+    open: &v1::Open,
+    (start, since_ms): (i32, i64),
+    resume_token: &str,
+    vbuckets: VBucketCount,
+) -> Result<Start, Refusal> {
     if !trimmed(resume_token.as_bytes()).is_empty() {
         return Position::resume_changed(resume_token.as_bytes(), open, vbuckets).map(Start::Resume).map_err(bad_token);
     }
     match subscribe_request::Start::try_from(start) {
+        Ok(subscribe_request::Start::Latest) if since_ms != 0 => {
+            Err(Refusal::new(ErrorCode::Malformed, "give either LATEST or since_ms"))
+        }
+        Ok(subscribe_request::Start::Live) if since_ms != 0 => Ok(Start::Earliest(v1::Earliest {})),
         Ok(subscribe_request::Start::Live) => Ok(Start::Live(v1::Live {})),
         Ok(subscribe_request::Start::Earliest) => Ok(Start::Earliest(v1::Earliest {})),
         Ok(subscribe_request::Start::Latest) => Ok(Start::Latest(v1::Latest::default())),

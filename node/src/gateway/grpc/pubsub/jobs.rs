@@ -9,12 +9,13 @@ use broky_proto::v1::{self, ErrorCode, JobsAction, JobsRequest, ReceiptResult, S
 use bytes::Bytes;
 
 use super::message::{self, add_gap};
+use super::requests::reply;
 use crate::gateway::taker::{WAIT_MS_DEFAULT, id_of, milliseconds, name_of, receipts_of};
 use crate::worker::Session;
 
 /// Waits for three quarters of the call's `timeout`, so that the answer arrives in time.
 pub(super) async fn take(session: &Session, request: TakeRequest, timeout: Option<Duration>) -> Result<Jobs, Refusal> {
-    let TakeRequest { group, patterns, options, member, sequence, max } = request;
+    let TakeRequest { group, patterns, options, member, sequence, max, create_queue } = request;
     if sequence > 0 && member.is_empty() {
         return Err(Refusal::new(ErrorCode::Malformed, "a sequence needs a member"));
     }
@@ -29,12 +30,19 @@ pub(super) async fn take(session: &Session, request: TakeRequest, timeout: Optio
         member_id: member_id(&member),
         member_name: name_of(member.as_bytes()),
         sequence,
+        confirms_gaps: true,
+        is_queue: create_queue,
         ..JobsRequest::default()
     };
     let response = session.jobs_with_definition(request).await?;
     let deadline_ms = response.definition.map_or(0, |definition| milliseconds(&definition, "ack_deadline_ms"));
     let taken = response.jobs.unwrap_or_default();
-    let job = |it: v1::Job| Job { message: it.message.map(message::of), receipt: it.receipt, attempt: it.attempts };
+    let job = |it: v1::Job| Job {
+        message: it.message.map(message::of),
+        receipt: it.receipt,
+        attempt: it.attempts,
+        name: it.name,
+    };
     let mut gaps = Vec::new();
     taken.gaps.iter().for_each(|gap| add_gap(&mut gaps, gap, gap.to.saturating_sub(gap.from)));
     Ok(Jobs {
@@ -45,7 +53,7 @@ pub(super) async fn take(session: &Session, request: TakeRequest, timeout: Optio
 }
 
 pub(super) async fn settle(session: &Session, request: SettleRequest) -> Result<SettleResponse, Refusal> {
-    let SettleRequest { group, member, receipts, outcome, delay_ms, error } = request;
+    let SettleRequest { group, member, receipts, outcome, delay_ms, error, replies } = request;
     let malformed = |reason| Err(Refusal::new(ErrorCode::Malformed, reason));
     let (kind, has_delay, has_error) = match Outcome::try_from(outcome) {
         Ok(Outcome::Ack) => (SettleKind::Ack, false, false),
@@ -59,16 +67,19 @@ pub(super) async fn settle(session: &Session, request: SettleRequest) -> Result<
     if delay_ms > 0 && !has_delay || !error.is_empty() && !has_error {
         return malformed("delay_ms needs the outcome NACK or POSTPONE, and error needs NACK or DEAD_LETTER");
     }
-    if receipts.is_empty() {
-        return Ok(SettleResponse::default());
-    }
     let request = JobsRequest {
         group,
         action: JobsAction::Settle.into(),
         receipts: receipts_of(receipts.clone(), kind, delay_ms, error)?,
         member_id: member_id(&member),
+        is_sure: true,
         ..JobsRequest::default()
     };
+    // After a failure between the two steps, the job must still be there to get its reply.
+    reply(session, replies).await?;
+    if receipts.is_empty() {
+        return Ok(SettleResponse::default());
+    }
     let response = session.jobs(request).await?;
     let stale = receipts.into_iter().zip(response.results()).filter(|(_, result)| *result != ReceiptResult::Ok);
     Ok(SettleResponse { stale: stale.map(|(receipt, _)| receipt).collect() })

@@ -9,11 +9,13 @@
 mod batches;
 mod jobs;
 mod message;
+mod orders;
 mod push;
 mod push_batch;
+mod requests;
 mod unsent;
 
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use broky_net::http2::Received;
@@ -22,8 +24,8 @@ use broky_proto::frame;
 use broky_proto::limits::{BATCH_BYTES_MAX, SUBSCRIBE_REQUEST_BYTES_MAX};
 use broky_proto::pubsub_v1::pub_sub_server::{PubSub, PubSubServer};
 use broky_proto::pubsub_v1::{
-    Batch, GetRequest, Jobs, Message, PushBatchRequest, PushRequest, PushResponse, SettleRequest, SettleResponse,
-    SubscribeRequest, TakeRequest,
+    Batch, CancelRequest, EnqueueRequest, GetRequest, JobResponse, Jobs, Message, PushBatchRequest, PushRequest,
+    PushResponse, RequestMessage, RequestResponse, SettleRequest, SettleResponse, SubscribeRequest, TakeRequest,
 };
 use broky_proto::v1::{ErrorCode, ValueRequest};
 use broky_proto::wire::Shape;
@@ -42,6 +44,7 @@ use super::read::Messages;
 use super::small::SmallFrames;
 use super::standard::StandardBody;
 use super::status::{bound_message, violation};
+use crate::chaos::TIMED_OUT;
 use crate::gateway::trace::trace_of;
 use crate::gateway::value::{NO_VALUE, read_value};
 use crate::memory::account::Purpose;
@@ -52,14 +55,16 @@ pub(super) const SUBSCRIBE: &str = "/broky.pubsub.v1.PubSub/Subscribe";
 /// The kind of a call, and the lists of its request.
 #[derive(Clone, Copy)]
 pub(super) enum Method {
-    Push(Shape),
+    /// A call that stores messages or jobs, and has a retry key.
+    Write(Shape),
+    Request,
     Ask(Shape),
     Subscribe,
 }
 
 /// One call, with the facts from its headers.
 enum Call {
-    Push { turn: PushTurn, trace: Vec<(String, Bytes)>, is_repeat: bool },
+    Push { turn: PushTurn, trace: Vec<(String, Bytes)>, is_repeat: bool, timeout: Option<Duration> },
     Ask { session: Session, timeout: Option<Duration> },
     Subscribe { session: Session, agent: String, timeout: Option<Duration>, opened: mpsc::SyncSender<Batches> },
 }
@@ -69,8 +74,10 @@ type Answer<T> = Result<tonic::Response<T>, Status>;
 impl Method {
     pub(super) fn of(path: &str) -> Option<Self> {
         Some(match path.strip_prefix("/broky.pubsub.v1.PubSub/")? {
-            "Push" => Self::Push(Shape::PUBSUB_PUSH),
-            "PushBatch" => Self::Push(Shape::PUBSUB_BATCH),
+            "Push" | "Enqueue" => Self::Write(Shape::PUBSUB_PUSH),
+            "PushBatch" => Self::Write(Shape::PUBSUB_BATCH),
+            "Cancel" => Self::Write(Shape::PUBSUB_GET),
+            "Request" => Self::Request,
             "Get" => Self::Ask(Shape::PUBSUB_GET),
             "Take" => Self::Ask(Shape::PUBSUB_TAKE),
             "Settle" => Self::Ask(Shape::PUBSUB_SETTLE),
@@ -87,7 +94,11 @@ impl Method {
         small: SmallFrames,
     ) -> Response<StandardBody> {
         let response = match (session, self) {
-            (Ok(session), Self::Push(shape)) => serve_push(&session, request, shape).await,
+            (Ok(session), Self::Write(shape)) if session.harness().is_some() => {
+                Box::pin(write_under_chaos(&session, request, shape)).await
+            }
+            (Ok(session), Self::Write(shape)) => serve_push(&session, request, shape).await,
+            (Ok(session), Self::Request) => serve_push(&session, request, Shape::PUBSUB_PUSH).await,
             (Ok(session), Self::Ask(shape)) => serve_ask(session, request, shape).await,
             (Ok(session), Self::Subscribe) => serve_subscribe(session, request, small).await,
             (Err(refusal), _) => Err(refusal),
@@ -104,8 +115,23 @@ async fn serve_push(
     shape: Shape,
 ) -> Result<Response<StandardBody>, Refusal> {
     let is_repeat = request.headers().contains_key("grpc-previous-rpc-attempts");
-    let call = Call::Push { turn: session.push_turn().await, trace: trace_of(request.headers()), is_repeat };
+    let timeout = timeout_of(&request);
+    let call = Call::Push { turn: session.push_turn().await, trace: trace_of(request.headers()), is_repeat, timeout };
     call.serve(session, request, shape).await
+}
+
+/// A fault ends the call as its deadline would. gRPC repeats `UNAVAILABLE` by itself, so the program would never see that.
+async fn write_under_chaos(
+    session: &Session,
+    request: Request<Received>,
+    shape: Shape,
+) -> Result<Response<StandardBody>, Refusal> {
+    let code = if timeout_of(&request).is_some() { Code::DeadlineExceeded } else { Code::Unavailable };
+    let is_stored = |served: &Result<Response<StandardBody>, Refusal>| {
+        served.as_ref().is_ok_and(|response| !response.headers().contains_key("grpc-status"))
+    };
+    let served = session.write_under_chaos(serve_push(session, request, shape), is_stored).await;
+    served.unwrap_or_else(|| Ok(Status::new(code, TIMED_OUT).into_http()))
 }
 
 async fn serve_ask(
@@ -155,9 +181,13 @@ impl Call {
             // The session charges the decoded call, but cannot refuse it any more.
             session.account().check(Purpose::Request, message.len())?;
         }
-        let _reservation = session.account().take(Purpose::Decoding, copies * shape.weigh(&message)?)?;
+        let mut reservation = Some(session.account().take(Purpose::Decoding, copies * shape.weigh(&message)?)?);
         let prefix = Bytes::copy_from_slice(&frame::prefix(message.len()));
         let mut request = Request::new(Full::new(prefix.chain(message)));
+        // A request can wait for an hour, and needs its memory only until it is pushed.
+        if let Some(charge) = reservation.take_if(|_| uri.path().ends_with("/Request")) {
+            request.extensions_mut().insert(Arc::new(charge));
+        }
         *request.uri_mut() = uri;
         let Ok(response) = PubSubServer::new(self).call(request).await;
         Ok(response)
@@ -169,13 +199,13 @@ impl PubSub for Call {
     type SubscribeStream = stream::Empty<Result<Batch, Status>>;
 
     async fn push(&self, request: tonic::Request<PushRequest>) -> Answer<PushResponse> {
-        let Self::Push { turn, trace, is_repeat } = self else { wrong_kind() };
+        let Self::Push { turn, trace, is_repeat, .. } = self else { wrong_kind() };
         push::check_repeat(*is_repeat, &request.get_ref().retry_key)?;
         push::push(turn, request.into_inner(), trace).await.map(tonic::Response::new)
     }
 
     async fn push_batch(&self, request: tonic::Request<PushBatchRequest>) -> Answer<PushResponse> {
-        let Self::Push { turn, trace, is_repeat } = self else { wrong_kind() };
+        let Self::Push { turn, trace, is_repeat, .. } = self else { wrong_kind() };
         push::check_repeat(*is_repeat, &request.get_ref().retry_key)?;
         push_batch::push(turn, request.into_inner(), trace).await.map(tonic::Response::new)
     }
@@ -195,6 +225,24 @@ impl PubSub for Call {
         let found = read_value(session, request, false).await.map_err(|refusal| status_of(&refusal))?;
         let value = found.ok_or_else(|| Status::not_found(format!("NO_VALUE: {NO_VALUE}")))?;
         Ok(tonic::Response::new(message::of(value)))
+    }
+
+    async fn enqueue(&self, request: tonic::Request<EnqueueRequest>) -> Answer<JobResponse> {
+        let Self::Push { turn, trace, is_repeat, .. } = self else { wrong_kind() };
+        push::check_repeat(*is_repeat, &request.get_ref().retry_key)?;
+        orders::enqueue(turn.session(), request.into_inner(), trace).await.map(tonic::Response::new)
+    }
+
+    async fn cancel(&self, request: tonic::Request<CancelRequest>) -> Answer<JobResponse> {
+        let Self::Push { turn, is_repeat, .. } = self else { wrong_kind() };
+        push::check_repeat(*is_repeat, &request.get_ref().retry_key)?;
+        orders::cancel(turn.session(), request.into_inner()).await.map(tonic::Response::new)
+    }
+
+    async fn request(&self, request: tonic::Request<RequestMessage>) -> Answer<RequestResponse> {
+        let Self::Push { turn, trace, timeout, .. } = self else { wrong_kind() };
+        let (_, extensions, request) = request.into_parts();
+        requests::request(turn, (request, extensions), trace, *timeout).await.map(tonic::Response::new)
     }
 
     async fn take(&self, request: tonic::Request<TakeRequest>) -> Answer<Jobs> {
@@ -218,6 +266,10 @@ fn status_of(refusal: &Refusal) -> Status {
     // A full backlog lasts longer than a retry policy.
     let invites_retry = refusal.code.is_retryable() && refusal.code != ErrorCode::BacklogFull;
     let code = if invites_retry { Code::Unavailable } else { Code::from_i32((refusal.code.status() as u16).into()) };
+    status_with(code, refusal)
+}
+
+fn status_with(code: Code, refusal: &Refusal) -> Status {
     let mut status = Status::new(code, refusal.to_string());
     status.metadata_mut().insert(CODE_METADATA, MetadataValue::from_static(refusal.code.name()));
     if let Some(cause) = refusal.cause {

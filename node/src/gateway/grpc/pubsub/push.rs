@@ -60,11 +60,11 @@ pub(super) async fn accept_key(session: &Session, retry_key: &str, request_bytes
     session.await_retry_keys(request_bytes).await.map_err(|refusal| status_of(&refusal))
 }
 
-/// Refuses a push without a retry key that gRPC repeats by itself. The caller never learns of that repeat.
+/// Refuses a write without a retry key that gRPC repeats by itself. The caller never learns of that repeat.
 pub(super) fn check_repeat(is_repeat: bool, retry_key: &str) -> Result<(), Status> {
     if is_repeat && retry_key.is_empty() {
         return Err(Status::unknown(
-            "gRPC has repeated this push, and an earlier attempt may be stored; with a retry_key, a repeat is safe",
+            "gRPC has repeated this call, and an earlier attempt may be stored; with a retry_key, a repeat is safe",
         ));
     }
     Ok(())
