@@ -68,6 +68,7 @@ OWN_CGROUP = "$([ ! -e /sys/fs/cgroup/cgroup.controllers ] || [ ! -d /run/system
 CLIPPY = {"RUSTC_WORKSPACE_WRAPPER": str(ROOT / ".ci/clippy-rustc"), "CARGO_INCREMENTAL": "0"}
 WAITS_TOOLS = ("linux", "root", "network-lab", "clients", "languages", "grpc-go", "grpc-java", "nginx", "haproxy")
 STUBS_TOOLS = ("linux", "clients", "languages", "grpc-go", "grpc-java")
+SERVICE_TOOLS = ("linux", "clients", "languages", "grpc-go", "nginx", "haproxy")
 HOURS = 12 * 60
 
 COMPUTES, WAITS, STRAINS, MEASURES = Load
@@ -176,6 +177,10 @@ TABLE = [
           f"scripts/check stubs --binary {BROKY} default", needs=("build-release", "build-go"), tools=STUBS_TOOLS),
     Stage("stubs-all", LONG, MEASURES, "the same with a limit for waits, and with gaps and crashes",
           f"scripts/check stubs --binary {BROKY} --seed 2 --max-wait 15s", needs=("build-release", "build-go"), tools=STUBS_TOOLS),
+    Stage("service", GATE, WAITS, "requests and scheduled jobs in Python and Go: with TLS and users, and behind both proxies",
+          f"scripts/check service --binary {BROKY} secure nginx haproxy", needs=("build-release", "build-go"), tools=SERVICE_TOOLS),
+    Stage("service-chaos", LONG, STRAINS, "the same service under broky chaos with all faults",
+          f"scripts/check service --binary {BROKY} chaos", needs=("build-release", "build-go"), tools=SERVICE_TOOLS),
     Stage("waits", GATE, STRAINS, "each kind of client leaves a node that is cut off, and reads from a lone survivor",
           f"scripts/check waits --binary {BROKY} --wheel {WHEEL}/*.whl --quick direct haproxy survivor",
           needs=("build-release", "build-wheel", "build-go"), tools=WAITS_TOOLS),
@@ -192,7 +197,8 @@ TABLE = [
     Stage("ports-all", LONG, STRAINS, "100,000 such jobs at a node with 2,000 ports, also with TLS",
           f"scripts/check ports --binary {BROKY}", needs=("build-release",), tools=("linux", "root", "network-lab")),
     Stage("mistakes", GATE, WAITS, "broky chaos exposes wrong programs, and passes the correct one",
-          f"scripts/check mistakes --binary {BROKY} --seeds 1 --seconds 30 no-retry-key no-token one-address no-deadline correct",
+          f"scripts/check mistakes --binary {BROKY} --seeds 1 --seconds 30 --shop-seconds 120 no-retry-key no-token one-address no-deadline"
+          " correct key-in-retry timeout-is-success charges-twice crashed-shop",
           needs=("build-release",), tools=("linux", "clients")),
     Stage("mistakes-all", LONG, STRAINS, "the same with ten seeds, with gaps, and with a limit for waits",
           f"scripts/check mistakes --binary {BROKY}", needs=("build-release",), tools=("linux", "clients")),

@@ -35,7 +35,7 @@ jobs:
             stages: clippy tests tests-grpc root-tests ipv6 models sim control-sim planted-bugs
               demo quick-look accept starved queues connections cgroups cgroups-2 threads counts upgrade chaos chaos-majority chaos-shipped chaos-more chaos-containers compose
               alerts interop feeds floods memory openapi page http proxy customers kafka jobs clients clients-all client-packages bench-modes
-              python workers workers-all subscribers waits gaps firewalls ports mistakes stubs mqtt readme recipes manual packages
+              python workers workers-all subscribers waits gaps firewalls ports mistakes stubs service mqtt readme recipes manual packages
     steps:
       - uses: actions/checkout@v7
         with:

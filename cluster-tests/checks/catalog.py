@@ -48,6 +48,7 @@ CHECKS = {
     "links": "network/links.py",
     "ports": "network/ports.py",
     "mistakes": "interop/mistakes.py",
+    "service": "interop/service.py",
     "stubs": "interop/stubs.py",
     "waits": "network/waits.py",
     "networks": "network/networks.py",

@@ -283,6 +283,9 @@ def pubsub_calls(receipt: bytes) -> Iterator[Call]:
     yield row("Settle", text(1, SPARE) + field(3, receipt) * JOBS_MAX + number(4, 2), len(receipt) * JOBS_MAX)
     yield row("Push", text(1, "k"))
     yield row("PushBatch", field(1, text(1, "k")) * 1_024)
+    yield row("Enqueue", text(1, SPARE) + text(11, "yearly") + text(15, "0 0 1 1 *"))
+    yield row("Cancel", text(1, SPARE) + text(2, "yearly"))
+    yield row("Request", text(1, SERVICE), LARGE, partner=respond)
 
 
 def standard_calls() -> Iterator[Call]:

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from checks.interop.channels import check_expired_deadlines, check_full_connection, check_spread, check_stalling_node
-from checks.interop.programs import PAGE, Commands, import_stubs, prepare_all, verbs_of
+from checks.interop.programs import PAGE, Commands, import_stubs, prepare_all, shell_block, verbs_of
 from checks.nodes import Cluster, stop_at_once
 from checks.script import ROOT, code_blocks, need_binary, need_package, need_tool, new_parser, side_by_side
 from checks.traffic import expect_once_and_in_order
@@ -62,7 +62,7 @@ def main() -> None:
 def check_grpcurl(binary: str) -> str:
     need_tool("grpcurl")
     with Cluster(binary, size=1) as cluster:
-        push, subscribe = map(shlex.split, code_blocks(PAGE, "sh")[0].replace("127.0.0.1:7400", cluster.clients[0]).splitlines())
+        push, subscribe = map(shlex.split, shell_block("PubSub/Push").replace("127.0.0.1:7400", cluster.clients[0]).splitlines())
         assert not subprocess.check_output(push).strip()
         output = cluster.folder / "grpcurl.out"
         with output.open("w") as file:
@@ -76,7 +76,7 @@ def check_grpcurl(binary: str) -> str:
         for _ in range(99):
             cluster.push(b"one chair", "orders.eu")
         cluster.wait_for("only messages", lambda: words(output.read_text()) == words(code_blocks(PAGE, "text")[0]) * 100)
-        worker = code_blocks(PAGE, "sh")[2].replace("127.0.0.1:7400", cluster.clients[0])
+        worker = shell_block("call Take").replace("127.0.0.1:7400", cluster.clients[0])
         cluster.wait_for("the shell runs a job", lambda: subprocess.check_output(["sh", "-ec", worker]).startswith(b"one chair\n"))
         cluster.wait_for_group("shell", "the job is done", acked_messages=1)
     return "one line pushes, one prints only messages, and four run a job"

@@ -27,6 +27,12 @@ def prepare_all(folder: Path) -> dict[str, Commands]:
     return {"python": prepare_python(folder), "go": prepare_go(folder), "java": prepare_java(folder)}
 
 
+def shell_block(word: str) -> str:
+    """The page's only block for the shell that has this word."""
+    (block,) = (block for block in code_blocks(PAGE, "sh") if word in block)
+    return block
+
+
 def save_programs(folder: Path, language: str, source: Path = ROOT) -> None:
     """The first line of each block names its file."""
     for block in code_blocks(str(source / PAGE), language):
@@ -38,7 +44,7 @@ def verbs_of(*program: str) -> Commands:
 
 
 def prepare_python(folder: Path, source: Path = ROOT) -> Commands:
-    subprocess.run(code_blocks(PAGE, "sh")[1], shell=True, cwd=folder, check=True)
+    subprocess.run(shell_block("grpc_tools"), shell=True, cwd=folder, check=True)
     save_programs(folder, "python", source)
     return {"push": [sys.executable, "batches.py"], "sub": [sys.executable, "feed.py", "sub"],
             "work": [sys.executable, "worker.py", "NAME"]}
@@ -74,7 +80,7 @@ def prepare_java(folder: Path) -> Commands:
     need_tool("javac", "default-jdk-headless")
     save_programs(folder, "java")
     lint = "javac -Xlint:all,-path,-classfile -Werror Feed.java Nodes.java"
-    script = f"{code_blocks(PAGE, 'sh')[3]}{lint}\nprintenv CLASSPATH"
+    script = f"{shell_block('javac')}{lint}\nprintenv CLASSPATH"
     classes = subprocess.check_output(["bash", "-ec", script], cwd=folder, text=True).strip()
     # Many of these programs share a small machine.
     return verbs_of("java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx128m", "-Xshare:auto", "-cp", classes, "Feed")

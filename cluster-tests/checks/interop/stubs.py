@@ -23,6 +23,7 @@ from checks.nodes import Processes
 from checks.script import choose, in_turn, need_package, new_parser
 
 FAULTS = {"default": ("kill", "pause", "cut", "restart", "drop", "block", "hang"), "chosen": ("gap", "crash")}
+CALL_FAULTS = ("lose", "refuse", "repeat")
 
 
 def main() -> None:
@@ -40,22 +41,28 @@ def main() -> None:
 
 def check_run(options: argparse.Namespace, folder: Path, programs: dict[str, Commands], faults: tuple[str, ...]) -> str:
     with Processes() as owner:
-        log = owner.folder / "chaos.log"
-        flags = ["--seed", options.seed, "--faults", ",".join(faults), *(["--max-wait", options.max_wait] if options.max_wait else [])]
+        flags = ["--seed", options.seed, *(["--max-wait", options.max_wait] if options.max_wait else [])]
         driver = [sys.executable, str(DRIVERS / "stubs.py"), options.binary, str(owner.folder), json.dumps(programs)]
-        with log.open("wb") as file:
-            chaos = owner.spawn([options.binary, "chaos", *flags, "--", *driver], cwd=folder, stdin=subprocess.DEVNULL, stderr=file,
-                                stdout=subprocess.PIPE)
+        return meet_each_fault(owner, [options.binary, "chaos", *flags], faults, driver, folder)
 
-        def has_met_all() -> bool:
-            text = log.read_text()
-            assert chaos.poll() is None, f"broky chaos has ended with {chaos.returncode}"
-            working = text.partition("stubs: all programs work")[2]
-            return {kind for number, kind in re.findall(r"fault (\d+): (\w+)", working) if f"fault {number} is healed" in text} \
-                >= set(faults) - {"block"} and all(f": {kind} " in text for kind in faults)
 
-        owner.wait_for("each fault", has_met_all, 540)
-        (owner.folder / "enough").touch()
-        report = chaos.communicate(timeout=300)[0].decode().strip()
-        assert chaos.returncode == 0, f"broky chaos has ended with {chaos.returncode}"
-        return f"{report}; {log.read_text().splitlines()[-1].strip()}"
+def meet_each_fault(owner: Processes, chaos_command: list[str], faults: tuple[str, ...], driver: list[str], folder: Path) -> str:
+    """Runs a driver until it has met these faults and those of calls. It prints "all programs work", and ends at the file `enough`."""
+    log = owner.folder / "chaos.log"
+    with log.open("wb") as file:
+        chaos = owner.spawn([*chaos_command, "--faults", ",".join(faults + CALL_FAULTS), "--", *driver], cwd=folder,
+                            stdin=subprocess.DEVNULL, stderr=file, stdout=subprocess.PIPE)
+
+    def has_met_all() -> bool:
+        text = log.read_text()
+        assert chaos.poll() is None, f"broky chaos has ended with {chaos.returncode}"
+        working = text.partition("all programs work")[2]
+        healed = {kind for number, kind in re.findall(r"fault (\d+): (\w+)", working) if f"fault {number} is healed" in text}
+        has_begun_all = all(f": {kind} " in text for kind in faults) and all(f" {kind} hits" in text for kind in CALL_FAULTS)
+        return healed >= set(faults) - {"block"} and has_begun_all
+
+    owner.wait_for("each fault", has_met_all, 540)
+    (owner.folder / "enough").touch()
+    report = chaos.communicate(timeout=300)[0].decode().strip()
+    assert chaos.returncode == 0, f"broky chaos has ended with {chaos.returncode}"
+    return f"{report}; {log.read_text().splitlines()[-1].strip()}"

@@ -1,40 +1,32 @@
-"""nginx and HAProxy with the manual's settings, on a host of the lab. Each function returns the address for each protocol."""
+"""nginx and HAProxy with the shipped files, on a host of the lab. Each function returns the address for each protocol."""
 
 from __future__ import annotations
 
-import re
-
 from checks.network.lab import Lab
 from checks.nodes import is_listening
-from checks.script import ROOT, code_blocks, need_tool
-from checks.web.nginx import temporary_paths
+from checks.web.shipped import haproxy_command, nginx_command, nginx_site
 
-PAGE = "docs/deployment.md"
 GRPC = "127.0.0.1:7500"
+HTTP = "127.0.0.1:8080"
 
 
 def start_nginx(lab: Lab, host: int) -> dict[str, str]:
-    sites = code_blocks(PAGE, "nginx")[0] + (ROOT / "packaging/nginx/broky.conf").read_text()
-    sites = re.sub(r"(?: +server [\d.:]+(.*\n)){3}", "".join(rf"server {node.address}\1" for node in lab.nodes.values()), sites)
-    sites = sites.replace("/var/log/nginx", str(lab.folder))
-    file = lab.folder / "nginx.conf"
-    file.write_text(f"daemon off; master_process off; pid {file}.pid; error_log stderr; events {{ worker_connections 1000; }}\n"
-                    f"http {{ access_log off; {temporary_paths(lab.folder)} {sites} }}")
-    serve(lab, host, "nginx", "-e", "stderr", "-c", file)
-    return {"grpc": GRPC, "http": "127.0.0.1:8080"}
+    serve(lab, host, "nginx", nginx_command(lab.folder, nginx_site(lab.folder, addresses_of(lab), HTTP, GRPC)))
+    return {"grpc": GRPC, "http": HTTP}
 
 
 def start_haproxy(lab: Lab, host: int) -> dict[str, str]:
-    servers = "".join(f"    server {node.name} {node.address}\n" for node in lab.nodes.values())
-    file = lab.folder / "haproxy.cfg"
-    file.write_text("global\n    maxconn 400\n" + re.sub(r"(?m)(?:^ +server .*\n)+", servers, code_blocks(PAGE, "haproxy")[0]))
-    serve(lab, host, "haproxy", "-db", "-f", file)
+    serve(lab, host, "haproxy", haproxy_command(lab.folder, addresses_of(lab), GRPC))
     return {"grpc": GRPC, "http": GRPC, "mqtt": GRPC}
 
 
-def serve(lab: Lab, host: int, name: str, *arguments: object) -> None:
+def addresses_of(lab: Lab) -> list[str]:
+    return [node.address for node in lab.nodes.values()]
+
+
+def serve(lab: Lab, host: int, name: str, command: list[str]) -> None:
     def probe() -> bool:
         with lab.inside(host):
             return is_listening(GRPC)
 
-    lab.serve(name, lab.on_host(host, need_tool(name), *arguments), probe)
+    lab.serve(name, lab.on_host(host, *command), probe)

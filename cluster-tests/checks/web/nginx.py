@@ -4,37 +4,17 @@ from __future__ import annotations
 
 import re
 import shutil
-from pathlib import Path
 
 from checks.nodes import Cluster, get
-from checks.script import ROOT, need_tool
+from checks.script import ROOT
+from checks.web.shipped import nginx_command, nginx_site, replace
 
-MAIN = """
-daemon off;
-master_process off;
-pid {folder}/nginx.pid;
-error_log {folder}/error.log warn;
-events {{}}
-http {{
-    types {{ text/html html; }}
-    access_log off;
-    log_format resumed '$status $http_last_event_id';
-    {temporary}
-    {site}
-    server {{ listen {allowed}; listen {foreign}; root {folder}/www; }}
-}}
+SITES = """
+types {{ text/html html; }}
+log_format resumed '$status $http_last_event_id';
+{site}
+server {{ listen {allowed}; listen {foreign}; root {folder}/www; }}
 """
-
-
-def replace(text: str, pattern: str, new: str) -> str:
-    text, count = re.subn(pattern, new, text)
-    assert count == 1, f"packaging/nginx/broky.conf has {pattern} {count} times"
-    return text
-
-
-def temporary_paths(folder: Path) -> str:
-    """The directives that keep nginx's temporary files in a folder. Only root may use the default ones."""
-    return " ".join(f"{module}_temp_path {folder}/{module};" for module in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
 
 
 class Nginx:
@@ -46,18 +26,12 @@ class Nginx:
         self.address, self.allowed, self.foreign = (cluster.free_address() for _ in range(3))
         shutil.copytree(ROOT / "examples", folder / "www")
         (folder / "www/blank.html").write_text('<!doctype html><link rel="icon" href="data:,"><body>')
-        site = (ROOT / "packaging/nginx/broky.conf").read_text()
-        site = replace(site, r"(?: +server \S+( .*\n)){3}", "".join(rf"server {node}\1" for node in cluster.clients))
-        site = replace(site, r"listen \S+;", f"listen {self.address};")
-        site = replace(site, r"/var/www/broky", f"{folder}/www")
-        site = replace(site, r"/var/log/nginx/(.*;)", rf"{folder}/\1 access_log {folder}/resumed.log resumed;")
-        temporary = temporary_paths(folder)
-        main = MAIN.format(folder=folder, temporary=temporary, site=site, allowed=self.allowed, foreign=self.foreign)
-        (folder / "nginx.conf").write_text(main)
+        site = nginx_site(folder, cluster.clients, self.address, cluster.free_address())
+        site = replace(site, "broky.log broky;", f"broky.log broky; access_log {folder}/resumed.log resumed;")
+        self.command = nginx_command(folder, SITES.format(folder=folder, site=site, allowed=self.allowed, foreign=self.foreign))
 
     def start(self) -> None:
-        command = [need_tool("nginx"), "-e", "stderr", "-c", str(self.folder / "nginx.conf")]
-        self.cluster.serve("nginx", command, lambda: get(self.address, "/blank.html"))
+        self.cluster.serve("nginx", self.command, lambda: get(self.address, "/blank.html"))
 
     def logs(self) -> str:
         return "".join(path.read_text(errors="replace") for path in self.folder.glob("*.log"))

@@ -1,4 +1,4 @@
-"""Restarts three nodes in turn, while their clients reach them only through nginx with the block of docs/deployment.md.
+"""Restarts three nodes in turn, while their clients reach them only through nginx with packaging/nginx/broky.conf.
 
     scripts/check proxy [--binary target/release/broky]
 
@@ -7,43 +7,29 @@ stays down until nginx has answered 502 to each client of its port. Needs Debian
 
 - a client ends, or reports a loss;
 - a subscriber misses, repeats or reorders a message;
-- a worker misses a message.
+- a worker misses a message;
+- nginx takes all nodes out of service.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter
+from pathlib import Path
 
-from checks.nodes import Cluster, Node, is_listening, port_of
-from checks.script import code_blocks, need_tool, new_parser, run_part
+from checks.nodes import Cluster, Node, is_listening, port_of, wait_for
+from checks.script import need_tool, new_parser, run_part
 from checks.traffic import Counts, Group, Producer, Reader, start_client
-from checks.web.nginx import temporary_paths
+from checks.web.shipped import nginx_command, nginx_site, replace
 
-MAIN = """
-daemon off;
-master_process off;
-pid {folder}/nginx.pid;
-error_log {folder}/error.log warn;
-events {{}}
-http {{
-    log_format calls '$server_port $status $uri';
-    access_log {folder}/calls.log calls;
-    {temporary}
-    upstream all {{ {upstreams} }}
-    {servers}
-}}
-"""
 CALLS = ("PushStream", "Subscribe", "Consume")
 
 
-def documented_server(listen: str, upstream: str) -> str:
-    """The block of the manual, with other addresses."""
-    (block,) = code_blocks("docs/deployment.md", "nginx")
-    block = block[block.index("server {"):]
-    for old, new in (("listen 7500 ", f"listen {listen} "), ("grpc://nodes;", f"grpc://{upstream};")):
-        assert block.count(old) == 1, f"the nginx block of docs/deployment.md lacks {old}"
-        block = block.replace(old, new)
-    return block
+def grpc_site(folder: Path, name: str, nodes: list[str], listen: str) -> str:
+    """The two blocks for gRPC, with a log of the calls."""
+    blocks = re.findall(r"(?ms)^\w.*?^}", nginx_site(folder, nodes, "unused", listen))
+    site = "\n".join(block for block in blocks if "broky_grpc" in block).replace("broky_grpc", name)
+    return replace(site, "access_log off;", f"access_log {folder}/calls.log calls;")
 
 
 class Proxy:
@@ -52,16 +38,10 @@ class Proxy:
     def __init__(self, cluster: Cluster) -> None:
         self.folder = cluster.folder / "nginx"
         self.folder.mkdir()
-        upstreams = {node.name: node.address for node in cluster.nodes} | {"all": "all"}
+        upstreams = {node.name: [node.address] for node in cluster.nodes} | {"all": cluster.clients}
         self.addresses = {name: cluster.free_address() for name in upstreams}
-        file = self.folder / "nginx.conf"
-        file.write_text(MAIN.format(
-            folder=self.folder,
-            temporary=temporary_paths(self.folder),
-            upstreams=" ".join(f"server {address};" for address in cluster.clients),
-            servers="".join(documented_server(self.addresses[name], upstream) for name, upstream in upstreams.items()),
-        ))
-        command = [need_tool("nginx"), "-e", "stderr", "-c", str(file)]
+        sites = [grpc_site(self.folder, name, nodes, self.addresses[name]) for name, nodes in upstreams.items()]
+        command = nginx_command(self.folder, "\n".join(["log_format calls '$server_port $status $uri';", *sites]))
         cluster.serve("nginx", command, lambda: is_listening(self.addresses["all"]))
 
     def has_failed_each_call(self, node: Node) -> bool:
@@ -95,8 +75,20 @@ def count_pushed(everyone: list[Clients]) -> Counts:
 def wait_for_subscribers(everyone: list[Clients]) -> None:
     """Waits until all subscribers have the messages that were pushed so far."""
     pushed = count_pushed(everyone)
-    for clients in everyone:
-        clients.reader.wait_for(pushed)
+
+    def missing() -> dict[str, Counts]:
+        """Counts by the producer's prefix, which shows whether a subscriber or a producer is stuck."""
+        for clients in everyone:
+            clients.check()
+        lacks = {clients.reader.client.name: clients.reader.missing(pushed).elements() for clients in everyone}
+        return {name: Counter(key.rpartition(".")[0] for key in keys) for name, keys in lacks.items()}
+
+    def explain() -> str:
+        commands = [client for clients in everyone for client in (clients.reader.client, clients.producer.client)]
+        said = {client.name: (client.process.poll(), client.err.read_text()[-500:]) for client in commands}
+        return f"(they lack {missing()}; the exit codes and notices are {said})"
+
+    wait_for(f"all subscribers read {pushed.total()} messages", lambda: not any(missing().values()), explain=explain)
 
 
 def restart(cluster: Cluster, node: Node, proxy: Proxy, everyone: list[Clients]) -> None:
@@ -132,6 +124,7 @@ def check(binary: str) -> str:
         pushed = count_pushed(everyone)
         for clients in everyone:
             clients.group.wait_for_all(pushed)
+        assert "no live upstreams" not in (proxy.folder / "error.log").read_text(), "nginx has taken all nodes out of service"
         return f"{len(everyone)} subscribers and {len(everyone)} workers got all {pushed.total()} messages"
 
 

@@ -1,140 +1,123 @@
-"""The Python side of a site: it calls Celery, runs consumers of Channels, and enqueues and runs plain jobs.
+"""A shop for `broky chaos`, with one mistake or none: shop.py MISTAKE SECONDS FOLDER.
 
-It runs on today's package and on that of the last release. Its input and output are those of driver.mjs.
+With stock gRPC, it pushes "created" and then "paid" for each order, ten messages a second. A reader checks their order, and a worker
+charges each paid order. All progress is in files, so the shop can start again after a crash.
 """
 
-from __future__ import annotations
-
-import asyncio
-import json
 import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine
+import uuid
+from pathlib import Path
 from typing import Any
 
-import broky
-import celery
-from channels.generic.websocket import AsyncWebsocketConsumer
-from channels.layers import get_channel_layer
-from django.conf import settings
-from shop_tasks import app
+import grpc
+import pubsub_pb2 as pb
+from nodes import call, retry
 
-SERVERS = os.environ["SERVERS"]
-CLIENT = broky.connect(SERVERS, lazy=True)
-LOOP = asyncio.new_event_loop()
-OUTPUT = threading.Lock()
-STOPS: dict[str, Callable[[], object]] = {}
+MISTAKE = sys.argv[1]
+FOLDER = Path(sys.argv[3])
+WORK_SECONDS = 0.05
+# So many empty takes outlast the deadline of a job that a killed worker has held.
+EMPTY_TAKES = 4
 
 
-class Room(AsyncWebsocketConsumer):
-    async def connect(self) -> None:
-        await self.channel_layer.group_add(self.scope["room"], self.channel_name)
-        await self.accept()
-
-    async def disconnect(self, code: int) -> None:
-        await self.channel_layer.group_discard(self.scope["room"], self.channel_name)
-
-    async def line(self, event: dict[str, str]) -> None:
-        await self.send(event["text"])
+def end(code: int, reason: str) -> None:
+    print(reason, file=sys.stderr, flush=True)
+    os._exit(code)
 
 
-class Call:
-    """One line of the input. It names a method, and has its options."""
+def lines_of(name: str) -> list[str]:
+    return (FOLDER / name).read_text().split() if (FOLDER / name).exists() else []
 
-    def __init__(self, line: str) -> None:
-        self.request = json.loads(line)
-        self.key = self.request["key"]
-        self.payload = self.request.get("payload", "")
 
-    def perform(self) -> None:
+def append(name: str, line: object) -> None:
+    with (FOLDER / name).open("a") as file:
+        file.write(f"{line}\n")
+
+
+def push(event: str, order: int) -> None:
+    def attempt(broky: Any) -> None:
+        key = str(uuid.uuid4()) if MISTAKE == "key-in-retry" else f"{event}-{order}"
+        request = pb.PushRequest(key=f"orders.{event}", key_partition="orders", payload=b"%d" % order, retry_key=key)
         try:
-            self.emit("result", getattr(self, self.request["call"])(**self.request.get("options", {})))
-        except Exception as error:  # noqa: BLE001 - the check judges it
-            self.emit("failure", {"code": type(error).__name__, "reason": str(error)})
+            broky.Push(request, timeout=5)
+        except grpc.RpcError as error:
+            if MISTAKE != "timeout-is-success" or error.code() != grpc.StatusCode.DEADLINE_EXCEEDED:
+                raise
 
-    def emit(self, kind: str, value: object) -> None:
-        with OUTPUT:
-            print(json.dumps({"id": self.request["id"], "kind": kind, "value": value}), flush=True)
-
-    def stop(self) -> None:
-        STOPS[self.key]()
-
-    def enqueue(self, **options: Any) -> str:
-        return CLIENT.enqueue(self.key, self.payload, **options).outcome
-
-    def work(self, concurrency: int) -> None:
-        def handle(job: broky.Job) -> None:
-            self.emit("run", {"payload": job.text})
-            time.sleep(int(job.text.split()[1]) / 1000)
-            self.emit("done", job.text)
-
-        stop = threading.Event()
-        STOPS[self.request["id"]] = stop.set
-        CLIENT.work(self.key, handle, concurrency, stop=stop)
-
-    def task(self, kind: str, size: int = 0, seconds: float = 0, **options: Any) -> None:
-        app.tasks[kind].apply_async((self.payload or self.key, size, seconds), task_id=self.key, **options)
-
-    def chord(self, queues: list[str], seconds: list[float]) -> None:
-        ids = [f"{self.key}.{number}" for number in range(len(queues))]
-        header = [app.signature("late", (id, 0, sleep), task_id=id, queue=queue) for id, queue, sleep in zip(ids, queues, seconds)]
-        celery.chord(header, app.signature("collect", (ids,), task_id=self.key), app=app).apply_async()
-
-    def result(self) -> tuple[str, int]:
-        text = app.AsyncResult(self.key).get()
-        return text.rstrip(), len(text)
-
-    def state(self) -> str:
-        return str(app.AsyncResult(self.key).state)
-
-    def revoke(self) -> None:
-        app.AsyncResult(self.key).revoke()
-
-    def ping(self, workers: int) -> int:
-        return len(app.control.ping(timeout=10, limit=workers))
-
-    def listen(self) -> None:
-        """Takes the part of the ASGI server for one WebSocket."""
-
-        async def send(event: dict[str, str]) -> None:
-            self.emit("ready" if event["type"] == "websocket.accept" else "message", event.get("text"))
-
-        async def serve() -> None:
-            events: asyncio.Queue[dict[str, object]] = asyncio.Queue()
-            events.put_nowait({"type": "websocket.connect"})
-            close = {"type": "websocket.disconnect", "code": 1000}
-            STOPS[self.request["id"]] = lambda: LOOP.call_soon_threadsafe(events.put_nowait, close)
-            await Room.as_asgi()({"type": "websocket", "room": self.key}, events.get, send)
-
-        in_loop(serve())
-
-    def group_send(self) -> None:
-        in_loop(get_channel_layer().group_send(self.key, {"type": "line", "text": self.payload}))
-
-    def send(self) -> None:
-        in_loop(get_channel_layer().send(self.key, {"type": "line", "text": self.payload}))
-
-    def receive(self) -> str:
-        return str(in_loop(get_channel_layer().receive(self.key))["text"])
+    retry(attempt, quiet=True)
 
 
-def in_loop(work: Coroutine[Any, Any, Any]) -> Any:
-    return asyncio.run_coroutine_threadsafe(work, LOOP).result()
+def sell(until: float) -> None:
+    order = len(lines_of("sold"))
+    while time.time() < until:
+        creation = threading.Thread(target=push, args=("created", order)) if MISTAKE == "no-wait" else None
+        creation.start() if creation else push("created", order)
+        time.sleep(0.1)
+        push("paid", order)
+        append("sold", order)
+        order += 1
+        time.sleep(0.1)
+
+
+class Reader:
+    def __init__(self) -> None:
+        self.count = 0
+        self.request = pb.SubscribeRequest(patterns=["orders.*"], start="EARLIEST")
+
+    def read(self, broky: Any) -> None:
+        for batch in broky.Subscribe(self.request, timeout=5):
+            for message in batch.messages:
+                expected = (("orders.created", "orders.paid")[self.count % 2], self.count // 2)
+                if (message.key, int(message.payload)) != expected:
+                    end(3, f"{message.key} {int(message.payload)} has come instead of {expected}")
+                self.count += 1
+            self.request.resume_token = batch.resume_token
+
+
+def charge(order: str) -> None:
+    if order in lines_of("charged"):
+        if MISTAKE == "charges-twice":
+            end(3, f"order {order} is charged twice")
+        return
+    time.sleep(WORK_SECONDS)
+    append("charged", order)
+
+
+def work(seller: threading.Thread) -> None:
+    options = {"start": "earliest", "ack_deadline_ms": "5000"}
+    take = pb.TakeRequest(group="billing", patterns=["orders.paid"], options=options, member=str(uuid.uuid4()))
+    empty_takes = 0
+    while seller.is_alive() or set(lines_of("sold")) - set(lines_of("charged")):
+        take.sequence += 1
+        is_sold_out = not seller.is_alive()
+        jobs = call("Take", take).jobs
+        empty_takes = empty_takes + 1 if is_sold_out and not jobs else 0
+        if empty_takes == EMPTY_TAKES:
+            end(3, f"these orders are not charged: {set(lines_of('sold')) - set(lines_of('charged'))}")
+        for job in jobs:
+            ack = pb.SettleRequest(group=take.group, member=take.member, receipts=[job.receipt])
+            if MISTAKE == "acks-first":
+                call("Settle", ack)
+            charge(job.message.payload.decode())
+            if MISTAKE != "acks-first":
+                call("Settle", ack)
 
 
 def main() -> None:
-    # No message expires during a planned stop.
-    config = {"hosts": SERVERS.split(","), "expiry": 3600}
-    settings.configure(CHANNEL_LAYERS={"default": {"BACKEND": "broky.channels.BrokyChannelLayer", "CONFIG": config}})
-    get_channel_layer()
-    app.set_default()
-    app.finalize()
-    threading.Thread(target=LOOP.run_forever, daemon=True).start()
-    for line in sys.stdin:
-        threading.Thread(target=Call(line).perform, daemon=True).start()
+    threading.excepthook = lambda failure: end(4, f"a thread has failed: {failure.exc_value!r}")
+    FOLDER.mkdir(exist_ok=True)
+    append("ends", time.time() + float(sys.argv[2]))
+    reader = Reader()
+    threading.Thread(target=retry, args=(reader.read, True), daemon=True).start()
+    seller = threading.Thread(target=sell, args=(float(lines_of("ends")[0]),))
+    seller.start()
+    work(seller)
+    while reader.count < 2 * len(lines_of("sold")):
+        time.sleep(0.1)
+    end(0, f"{len(lines_of('sold'))} orders are charged once")
 
 
-if __name__ == "__main__":
-    main()
+main()

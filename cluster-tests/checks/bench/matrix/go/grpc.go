@@ -1,4 +1,4 @@
-// The generated stubs of the service PubSub, used as docs/grpc.md and docs/requests.md say.
+// The generated stubs of the service PubSub, used as docs/grpc.md says.
 package main
 
 import (
@@ -46,7 +46,6 @@ func connectGrpc() client {
 	connection := must(grpc.Dial(plan.Server, security, grpc.WithInitialWindowSize(windowBytes), grpc.WithInitialConnWindowSize(windowBytes)))
 	s := stubs{pb.NewPubSubClient(connection), ctx}
 	batch := &pb.PushBatchRequest{RetryKey: unique()}
-	inbox := sync.OnceValue(s.openInbox)
 	return client{
 		push: func(key string) { s.push(&pb.PushRequest{Key: key}) },
 		batch: func() {
@@ -57,10 +56,14 @@ func connectGrpc() client {
 			}
 			require(!must(s.PushBatch(ctx, batch)).Duplicate, "the batch is new")
 		},
-		set:     func(key string) { s.push(&pb.PushRequest{Key: key, Retain: true}) },
-		get:     func(key string) []byte { return must(s.Get(ctx, &pb.GetRequest{Key: key})).Payload },
-		enqueue: func() { s.push(&pb.PushRequest{Key: plan.Name}) },
-		request: func() []byte { return inbox()() },
+		set: func(key string) { s.push(&pb.PushRequest{Key: key, Retain: true}) },
+		get: func(key string) []byte { return must(s.Get(ctx, &pb.GetRequest{Key: key})).Payload },
+		enqueue: func() {
+			must(s.Enqueue(ctx, &pb.EnqueueRequest{Group: plan.Name, Payload: payload, RetryKey: unique()}))
+		},
+		request: func() []byte {
+			return must(s.Request(ctx, &pb.RequestMessage{Key: plan.Name, Payload: payload})).Payload
+		},
 		subscribe: func(fromStart bool, handle handler) func() {
 			request := &pb.SubscribeRequest{Patterns: []string{plan.Pattern}, ShortTokens: true}
 			if fromStart {
@@ -78,23 +81,7 @@ func (s stubs) push(request *pb.PushRequest) {
 }
 
 func (s stubs) reply(request *pb.Message) {
-	s.push(&pb.PushRequest{Key: string(request.Headers[replyTo]), Headers: map[string][]byte{correlationID: request.Headers[correlationID]}})
-}
-
-// openInbox returns a function that makes one request.
-func (s stubs) openInbox() func() []byte {
-	inbox := "!system/inbox/" + unique()
-	var waiting sync.Map
-	s.subscribe(&pb.SubscribeRequest{Patterns: []string{inbox}, ShortTokens: true}, func(reply *pb.Message) {
-		caller, _ := waiting.LoadAndDelete(string(reply.Headers[correlationID]))
-		caller.(chan []byte) <- reply.Payload
-	})
-	return func() []byte {
-		id, reply := unique(), make(chan []byte, 1)
-		waiting.Store(id, reply)
-		s.push(&pb.PushRequest{Key: plan.Name, TtlMs: 10_000, Headers: map[string][]byte{replyTo: []byte(inbox), correlationID: []byte(id)}})
-		return <-reply
-	}
+	must(s.Settle(s.ctx, &pb.SettleRequest{Replies: []*pb.Reply{{To: request.Headers, Payload: payload}}}))
 }
 
 func (s stubs) subscribe(request *pb.SubscribeRequest, handle func(*pb.Message)) func() {
@@ -118,8 +105,14 @@ func (s stubs) work(handle handler) {
 	for take.Sequence = 1; ; take.Sequence++ {
 		settle := &pb.SettleRequest{Group: take.Group, Member: take.Member}
 		var handlers sync.WaitGroup
+		var mutex sync.Mutex
 		for _, job := range must(s.Take(s.ctx, take)).Jobs {
-			handlers.Go(func() { handle(job.Message.Payload, func() { s.reply(job.Message) }) })
+			reply := func() {
+				mutex.Lock()
+				defer mutex.Unlock()
+				settle.Replies = append(settle.Replies, &pb.Reply{To: job.Message.Headers, Payload: payload})
+			}
+			handlers.Go(func() { handle(job.Message.Payload, reply) })
 			settle.Receipts = append(settle.Receipts, job.Receipt)
 		}
 		handlers.Wait()
