@@ -14,13 +14,15 @@ use tokio::sync::oneshot;
 pub(crate) const TIMED_OUT: &str = "broky chaos lets this call time out; it may have taken effect";
 
 /// A moment in a call.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u8)]
 pub enum CallEvent {
-    /// A single push or enqueue has arrived. A fault lets it time out without effect.
+    /// A single push, enqueue or request has arrived. A fault lets it time out without effect.
     Write,
-    /// That call is stored. A fault lets it time out all the same.
+    /// That call has succeeded. A fault lets it time out all the same.
     Stored,
+    /// A numbered take has got jobs. A fault lets it time out.
+    Taken,
     /// An acknowledgement has arrived. A fault returns its job to the group instead.
     Ack,
     /// A settlement with an acknowledgement has passed, and the worker does not know that yet.
@@ -54,7 +56,7 @@ impl CallEvent {
     /// `None` for a byte that is no event.
     #[must_use]
     pub fn of(byte: u8) -> Option<Self> {
-        let all = [Self::Write, Self::Stored, Self::Ack, Self::Acked, Self::Traffic, Self::Redelivery];
+        let all = [Self::Write, Self::Stored, Self::Taken, Self::Ack, Self::Acked, Self::Traffic, Self::Redelivery];
         all.into_iter().find(|event| *event as u8 == byte)
     }
 }

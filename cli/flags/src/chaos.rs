@@ -62,9 +62,9 @@ pub enum Kind {
     Gap,
     /// Kill the command with SIGKILL, and start it again. Its unsettled jobs are repeated. Needs Linux.
     Crash,
-    /// Store a push or an enqueue of gRPC or HTTP, and let the call time out.
+    /// Carry out a push, enqueue, request or numbered take of gRPC or HTTP, and let the call time out.
     Lose,
-    /// Let such a call time out, and store nothing.
+    /// Let such a push, enqueue or request time out, and store nothing.
     Refuse,
     /// Lose an acknowledgement, so that its job runs again.
     Repeat,

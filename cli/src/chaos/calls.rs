@@ -18,6 +18,13 @@ use crate::verify::{Timeline, lock};
 /// The time between two hits of one kind lasts between once and twice this time.
 const REST_MS: u32 = 750;
 const PASSES_MAX: u32 = 4;
+/// The events that each kind can hit. Each has its own turns, so that a busy worker does not take the faults of a slow producer.
+const TARGETS: [(CallEvent, Kind); 4] = [
+    (CallEvent::Write, Kind::Refuse),
+    (CallEvent::Stored, Kind::Lose),
+    (CallEvent::Taken, Kind::Lose),
+    (CallEvent::Ack, Kind::Repeat),
+];
 
 /// Clones share the calls.
 #[derive(Clone)]
@@ -38,13 +45,15 @@ pub(super) struct Summary {
 
 /// The node answers none of the command's calls until this value is dropped.
 pub(super) struct Frozen {
+    /// The moment, in words.
+    pub(super) moment: &'static str,
     _until_dropped: mpsc::Sender<()>,
 }
 
 struct State {
     plan: Plan,
-    /// The kinds that may hit.
-    aims: BTreeMap<Kind, Aim>,
+    /// The events that a fault may hit.
+    aims: BTreeMap<CallEvent, Aim>,
     trap: Option<(Moment, oneshot::Sender<Frozen>)>,
     /// The number of crashes that have met their moment.
     crashes: usize,
@@ -55,6 +64,7 @@ struct State {
 }
 
 struct Aim {
+    kind: Kind,
     due: Instant,
     passes: u32,
 }
@@ -73,8 +83,9 @@ enum Moment {
 
 impl Calls {
     pub(super) fn new(plan: &Plan, timeline: &Timeline) -> Self {
-        let kinds = plan.kinds.iter().filter(|kind| kind.hits_calls());
-        let aims = kinds.map(|kind| (*kind, Aim { due: Instant::now(), passes: passes(plan, *kind, 0) })).collect();
+        let targets = TARGETS.into_iter().filter(|(_, kind)| plan.kinds.contains(kind));
+        let aim = |kind| Aim { kind, due: Instant::now(), passes: passes(plan, kind, 0) };
+        let aims = targets.map(|(event, kind)| (event, aim(kind))).collect();
         let state = State {
             plan: plan.clone(),
             aims,
@@ -94,11 +105,11 @@ impl Calls {
         if state.note(event) {
             self.work.notify_waiters();
         }
-        if let Some(crash) = state.spring_trap(event) {
+        if let Some((moment, crash)) = state.spring_trap(event) {
             drop(state);
             let (frozen, thawed) = mpsc::channel();
             // Both calls fail when the injector has stopped waiting.
-            let _ = crash.send(Frozen { _until_dropped: frozen });
+            let _ = crash.send(Frozen { moment: moment.describe(), _until_dropped: frozen });
             let _ = thawed.recv();
             return CallVerdict::Pass;
         }
@@ -147,6 +158,7 @@ impl State {
             CallEvent::Stored => self.has_stored = true,
             CallEvent::Ack | CallEvent::Acked => self.has_acked = true,
             CallEvent::Redelivery => self.summary.repeated_jobs += 1,
+            CallEvent::Taken => {}
         }
         event != CallEvent::Redelivery
     }
@@ -162,7 +174,7 @@ impl State {
         self.trap = Some((possible.nth(self.crashes).map_or(Moment::AnyWork, |(moment, _)| moment), crash));
     }
 
-    fn spring_trap(&mut self, event: CallEvent) -> Option<oneshot::Sender<Frozen>> {
+    fn spring_trap(&mut self, event: CallEvent) -> Option<(Moment, oneshot::Sender<Frozen>)> {
         self.trap.take_if(|(_, crash)| crash.is_closed());
         let (moment, crash) = self.trap.take_if(|(moment, _)| match moment {
             Moment::Acked | Moment::Unacked => event == CallEvent::Acked,
@@ -170,7 +182,7 @@ impl State {
             Moment::AnyWork => matches!(event, CallEvent::Acked | CallEvent::Stored | CallEvent::Traffic),
         })?;
         self.crashes += usize::from(moment != Moment::AnyWork);
-        Some(crash)
+        Some((moment, crash))
     }
 
     fn loses_last_ack(&self, event: CallEvent) -> bool {
@@ -179,14 +191,10 @@ impl State {
 
     /// The fault that hits an event, and the number of its hits so far.
     fn hit(&mut self, now: Instant, event: CallEvent) -> Option<(Kind, u64)> {
-        let kind = match event {
-            CallEvent::Write => Kind::Refuse,
-            CallEvent::Stored => Kind::Lose,
-            // The repeat would make up for the work that the crash interrupts.
-            CallEvent::Ack if self.trap.is_none() => Kind::Repeat,
-            CallEvent::Ack | CallEvent::Acked | CallEvent::Traffic | CallEvent::Redelivery => return None,
-        };
-        let aim = self.aims.get_mut(&kind).filter(|aim| aim.due <= now)?;
+        // A repeat would make up for the work that the crash interrupts.
+        let is_spared = event == CallEvent::Ack && self.trap.is_some();
+        let aim = self.aims.get_mut(&event).filter(|aim| aim.due <= now && !is_spared)?;
+        let kind = aim.kind;
         if aim.passes > 0 {
             aim.passes -= 1;
             return None;
@@ -194,8 +202,19 @@ impl State {
         let hits = self.summary.hits.entry(kind).or_default();
         *hits += 1;
         let rest_ms = REST_MS + self.plan.draw(format_args!("rest {kind} {hits}")) % REST_MS;
-        *aim = Aim { due: now + Duration::from_millis(rest_ms.into()), passes: passes(&self.plan, kind, *hits) };
+        *aim = Aim { kind, due: now + Duration::from_millis(rest_ms.into()), passes: passes(&self.plan, kind, *hits) };
         Some((kind, *hits))
+    }
+}
+
+impl Moment {
+    fn describe(self) -> &'static str {
+        match self {
+            Self::Acked => "just after an acknowledgement",
+            Self::Unacked => "while it holds a finished job",
+            Self::Stored => "before it learns of a stored push",
+            Self::AnyWork => "in a call",
+        }
     }
 }
 
@@ -205,8 +224,8 @@ fn passes(plan: &Plan, kind: Kind, hits: u64) -> u32 {
 
 fn effect(kind: Kind) -> &'static str {
     match kind {
-        Kind::Lose => "a push is stored, and its call times out",
-        Kind::Refuse => "a push is not stored, and its call times out",
+        Kind::Lose => "a push, a request or a take succeeds, and its call times out",
+        Kind::Refuse => "a push or a request is not stored, and its call times out",
         Kind::Repeat => "an acknowledgement is lost, and its job runs again",
         Kind::Kill
         | Kind::Pause

@@ -3,8 +3,8 @@
 //! **Invariant:** a fault begins only when every node reports that all copies are in sync. So the cluster must keep
 //! every committed message. No wait has a limit of its own, because a slow machine is no failure.
 //!
-//! The faults must let the command end. So a kind comes again only while the command pushes or acknowledges, and now and then
-//! a command lives twice as long between two crashes as ever before.
+//! The faults must let the command end. So a kind comes again only after a pause, unless the command pushes or acknowledges.
+//! Now and then, a command lives twice as long between two crashes as ever before.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -36,8 +36,8 @@ const CONNECT_WAIT: Duration = Duration::from_secs(10);
 const ANSWERS_LOST: Duration = Duration::from_millis(900);
 /// A crash waits this long for its moment. A command that is silent for as long counts as idle.
 const WORK_WAIT: Duration = Duration::from_secs(2);
-/// The first pause of the faults beside an idle command. Each further one is twice as long.
-const IDLE_PAUSE: Duration = Duration::from_secs(30);
+/// The pause of the faults beside an idle command. It doubles with each crash of such a command.
+const IDLE_PAUSE: Duration = Duration::from_secs(10);
 
 pub(super) struct Injector<'a> {
     pub plan: &'a Plan,
@@ -77,8 +77,9 @@ impl Injector<'_> {
         }
         for (number, fault) in (1..=u64::MAX).zip(self.plan.faults()) {
             sleep(fault.calm).await;
-            if self.records.iter().any(|record| record.kind == fault.kind) {
-                self.await_work(&mut idle_pause).await;
+            let is_known = self.records.iter().any(|record| record.kind == fault.kind);
+            if is_known && !self.await_work(idle_pause).await && fault.kind == Kind::Crash {
+                idle_pause *= 2;
             }
             let node = self.await_target(fault).await?;
             if self.calm_after.is_some_and(|time| begun.elapsed() >= time) {
@@ -96,15 +97,13 @@ impl Injector<'_> {
         Ok(())
     }
 
-    /// Waits while the command is idle, because it may be checking its results. A command that hangs meets faults again.
-    async fn await_work(&self, pause: &mut Duration) {
+    /// Waits while the command is idle, because it may be checking its results. Returns whether it works again.
+    async fn await_work(&self, pause: Duration) -> bool {
         if timeout(WORK_WAIT, self.calls.next_work()).await.is_ok() {
-            return;
+            return true;
         }
-        self.timeline.say(format_args!("the faults pause for up to {}, while the command is idle", show_time(*pause)));
-        if timeout(*pause, self.calls.next_work()).await.is_err() {
-            *pause *= 2;
-        }
+        self.timeline.say(format_args!("the faults pause for up to {}, while the command is idle", show_time(pause)));
+        timeout(pause, self.calls.next_work()).await.is_ok()
     }
 
     /// Ends a pause or a cut, so that the command's last processes can finish their work. Returns the faults so far.
@@ -142,6 +141,7 @@ impl Injector<'_> {
         }
         self.begin(kind, node);
         self.timeline.say(format_args!("fault {number}: {kind} {shown}: {}", effect(kind)));
+        frozen.iter().for_each(|frozen| self.timeline.say(format_args!("the command dies {}", frozen.moment)));
         self.records.push(FaultRecord { kind, node: shown.to_owned(), connections, healed: false });
         match kind {
             Kind::Kill | Kind::Pause | Kind::Cut => self.hold(node, &name).await?,

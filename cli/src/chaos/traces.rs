@@ -50,9 +50,10 @@ impl Traces {
     pub(super) fn describe(&self) {
         match &self.first_stored_twice {
             Some(first) => {
-                say!("  {} of {} messages equal an earlier one, first {first}", self.stored_twice, self.messages)
+                say!("  {} of {} pushed messages equal an earlier one, first {first}", self.stored_twice, self.messages)
             }
-            None => say!("  {} messages, and none twice", self.messages),
+            None if self.messages > 0 => say!("  no two equal ones among {} pushed messages in memory", self.messages),
+            None => {}
         }
         for (group, Unsettled { waiting, running, scheduled, dead }) in &self.unsettled {
             say!(

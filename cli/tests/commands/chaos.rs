@@ -80,7 +80,7 @@ fn crash_repeats_the_job_of_the_command() {
     let folder = folder("crash");
     // The job ends the command in its second attempt, and waits in the first.
     let script = r#"trap 'exit 7' USR1
-        [ -e pushed ] || { echo chair | "$0" enqueue packers && touch pushed; }
+        [ -e pushed ] || { echo chair | "$0" enqueue packers --create && touch pushed; }
         "$0" work packers -- sh -c "[ -e held ] && kill -USR1 $$; touch held; sleep 600" &
         wait"#;
     let chaos = Process::start(chaos("--faults crash", script).current_dir(&folder));
@@ -130,12 +130,13 @@ fn retry_without_a_key_is_stored_twice_and_reported() {
 fn worker_of_a_library_meets_a_repeat_and_its_leftovers_are_reported() {
     let _turn = take_turn();
     let folder = folder("repeat");
-    let script = r#"echo later | "$0" enqueue packers --delay 1h
+    let script = r#"echo later | "$0" enqueue packers --create --delay 1h
         touch runs
         "$0" work packers -- sh -c 'cat >> runs; echo >> runs' &
         number=0
         until [ -n "$(grep . runs | sort | uniq -d)" ]; do
-            echo $((number += 1)) | "$0" enqueue packers
+            number=$((number + 1))
+            echo $number | "$0" enqueue packers
         done"#;
     let chaos = Process::start(chaos("--faults repeat --json report", script).current_dir(&folder));
     chaos.wait().with_code(0).saying("unsettled jobs of packers");
@@ -150,7 +151,7 @@ fn crash_spares_the_last_check_of_a_command() {
     let folder = folder("calm");
     let script = r#"[ -e pushed ] || { echo chair | "$0" push orders && touch pushed; }; read -r _"#;
     let chaos = Process::start(chaos("--faults crash --hold 100ms", script).current_dir(&folder));
-    chaos.until_said("the faults pause for up to 30.0 s");
+    chaos.until_said("the faults pause for up to 10.0 s");
     chaos.finish(b"\n").with_code(0);
 }
 

@@ -385,9 +385,8 @@ async fn largest_message_fits_into_the_receive_limit_of_a_stock_client() {
     }
     let before = client.live_token().await;
     assert!(before.len() > 1_024, "{}", before.len());
-    for bytes in [MESSAGE_BYTES_HARD_MAX - 32, 5] {
-        client.push(order("", vec![0; bytes])).await.unwrap();
-    }
+    client.push(order("", vec![0; MESSAGE_BYTES_HARD_MAX - 32])).await.unwrap();
+    let mut tokens = Vec::new();
     for short_tokens in [true, false] {
         let mut token = before.clone();
         let mut batches = client.subscribe(SubscribeRequest { short_tokens, ..after(&token) }).await.unwrap();
@@ -401,8 +400,12 @@ async fn largest_message_fits_into_the_receive_limit_of_a_stock_client() {
                 break;
             }
         }
+        tokens.push(token);
+    }
+    client.push(order("", "small")).await.unwrap();
+    for token in tokens {
         let rest = next_with_messages(&mut client.subscribe(after(&token)).await.unwrap()).await;
-        assert_eq!(rest.messages[0].payload.len(), 5, "short_tokens: {short_tokens}");
+        assert_eq!(rest.messages[0].payload.len(), "small".len());
     }
     node.stop().await;
 }
@@ -423,5 +426,25 @@ async fn subscription_begins_at_a_time() {
     assert_eq!(next_with_messages(&mut client.subscribe(since.clone()).await.unwrap()).await.messages, [last]);
     let latest = SubscribeRequest { start: Start::Latest.into(), ..since };
     assert_fails(client.subscribe(latest).await, Code::InvalidArgument, "either LATEST or since_ms");
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn idle_connections_of_a_proxy_count_towards_no_limit() {
+    let path = std::env::temp_dir().join(format!("broky-pooled-{}.toml", std::process::id()));
+    write_access(&path, "[users.a]\npush = ['orders']\nlimit = { connections = 2 }");
+    let access = Arc::new(Access::new(path.clone()).unwrap());
+    std::fs::remove_file(&path).unwrap();
+    let node = TestNode::start_with(1, |config| config.access = access);
+    let pool = join_all((0..5).map(|_| Client::of(&node))).await;
+    let push = || with_metadata(order("", "chair"), "authorization", "Bearer a");
+    for client in &pool {
+        let mut request = push();
+        request.metadata_mut().insert("broky-pings", "on".parse().unwrap());
+        client.push(request).await.unwrap();
+    }
+    pool[0].push(push()).await.unwrap();
+    pool[1].push(push()).await.unwrap();
+    assert_fails(pool[2].push(push()).await, Code::Unavailable, "OVERLOADED");
     node.stop().await;
 }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use broky_client::JobState;
 use broky_cluster_tests::launch::embedded::{TestNode, use_few_vbuckets};
-use broky_cluster_tests::wait::in_time;
+use broky_cluster_tests::wait::{in_time, until};
 use broky_proto::pubsub_v1::settle_request::Outcome;
 use broky_proto::pubsub_v1::{CancelRequest, EnqueueRequest, Job, JobResponse, Jobs, SettleRequest, TakeRequest};
 use tonic::{Code, IntoRequest, Request, Status};
@@ -144,7 +145,8 @@ async fn gaps_of_a_lost_answer_come_again() {
             break taken;
         }
     };
-    assert_eq!(take_at(sequence, "1M").await.unwrap(), lossy);
+    assert_eq!(take_at(sequence, "1M").await.unwrap().gaps, lossy.gaps);
+    assert_ne!(take_at(sequence + 1, "1M").await.unwrap().gaps, lossy.gaps);
     node.stop().await;
 }
 
@@ -228,5 +230,34 @@ async fn wrong_enqueue_is_named_and_adds_no_job() {
     }
     assert_eq!(enqueue(&client, named()).await.unwrap().outcome, "ADDED");
     assert_eq!(node.client().await.jobs("mail").counts().await.map(|it| (it.waiting, it.scheduled)).unwrap(), (1, 0));
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn worker_that_leaves_its_group_between_takes_confirms_its_gaps() {
+    let node = TestNode::start(1);
+    let client = Client::of(&node).await;
+    let library = node.client().await;
+    let options = [("when_full", "drop_oldest"), ("backlog_max", "65536")];
+    let options = options.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let take_at = async |sequence, timeout| {
+        let request = TakeRequest { options: options.clone().into(), max: 100, ..request("a", sequence, 0) };
+        take(&client, with_metadata(request, "grpc-timeout", timeout)).await
+    };
+    while take_at(1, "400m").await.is_err() {}
+    for _ in 0..100 {
+        client.push(order("", vec![0; 10_000])).await.unwrap();
+    }
+    let jobs = library.jobs("mail");
+    until(
+        "the group has no job",
+        async || jobs.clone().state(JobState::Waiting).delete().await.unwrap(),
+        |it| *it == 0,
+    )
+    .await;
+    let first = take_at(2, "1M").await.unwrap();
+    assert!(first.jobs.is_empty() && !first.gaps.is_empty(), "{first:?}");
+    until("the worker has left", async || jobs.counts().await.unwrap().members, |members| *members == 0).await;
+    while take_at(3, "400m").await.inspect(|later| assert_ne!(later.gaps, first.gaps)).is_err() {}
     node.stop().await;
 }

@@ -278,7 +278,7 @@ impl Connection {
     /// The user is unknown or has too many connections, or the node has no room.
     pub(crate) async fn session(&self, headers: &HeaderMap) -> Result<Session, Refusal> {
         let (user, charge) = self.identify(headers).await?;
-        self.session_of(user, charge)
+        self.session_of(user, charge, headers)
     }
 
     /// A session only for reports of progress. Over HTTP/1, these need a further connection, which must not use up the limit of
@@ -319,18 +319,18 @@ impl Connection {
         {
             let credential = Credential::Password(name.to_owned());
             self.state.logins.borrow_mut().add(credential.clone(), user.clone())?;
-            return Ok((self.session_of(user, self.account().take(Purpose::Call, CALL_BYTES)?)?, credential));
+            return Ok((self.session_of(user, self.account().take(Purpose::Call, CALL_BYTES)?, headers)?, credential));
         }
         Ok((self.session(headers).await?, self.credential(headers)))
     }
 
-    fn session_of(&self, user: Arc<User>, charge: Charge) -> Result<Session, Refusal> {
+    fn session_of(&self, user: Arc<User>, charge: Charge, headers: &HeaderMap) -> Result<Session, Refusal> {
         let clients = &self.worker.clients;
         // Another connection may have the id by now.
         if !clients.connections.borrow().get(self.id.0).is_some_and(|state| Arc::ptr_eq(state, &self.state)) {
             return Err(Refusal::new(ErrorCode::ShuttingDown, "the connection is closing"));
         }
-        let counted = self.state.logins.borrow_mut().count(&clients.access, &user);
+        let counted = self.state.logins.borrow_mut().count(&clients.access, &user, headers);
         let counted =
             counted.inspect_err(|_| self.worker.facts.shortages.note_for(Cause::UserConnections, &user.name, None))?;
         Ok(Session::new(self.worker.clone(), self.id, self.gauge(), user, (charge, counted)))

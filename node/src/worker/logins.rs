@@ -2,18 +2,23 @@
 //!
 //! The list has every user with an open call, so that the node can close the connection when an operator removes one.
 //! Users of the access file stay in the list. The subjects of signed tokens are countless, so they leave it, and count
-//! towards their limit of connections only during a call.
+//! towards their limit of connections only during a call. So does each user behind a proxy, which keeps idle connections for all.
 
 use std::sync::Arc;
 use std::sync::Weak;
 
 use broky_proto::error::Refusal;
 use broky_proto::v1::ErrorCode;
+use http::HeaderMap;
 
 use crate::access::{Access, CountedConnection, Credential, User};
 
 /// How many different users may make calls on one connection.
 const USERS_MAX: usize = 4_096;
+/// A proxy usually adds one of these headers.
+pub(crate) const PROXY_HEADERS: [&str; 4] = ["forwarded", "via", "x-forwarded-for", "x-forwarded-proto"];
+/// With this header, a proxy asks for frequent pings. Its short time-out for reads then ends only the calls of a frozen node.
+pub(crate) const PINGS_HEADER: &str = "broky-pings";
 
 #[derive(Default)]
 pub(super) struct Logins {
@@ -46,7 +51,12 @@ impl Logins {
     }
 
     /// Counts the connection towards the limit of a user, at least until the result is dropped.
-    pub(super) fn count(&mut self, access: &Access, user: &User) -> Result<Option<Arc<CountedConnection>>, Refusal> {
+    pub(super) fn count(
+        &mut self,
+        access: &Access,
+        user: &User,
+        headers: &HeaderMap,
+    ) -> Result<Option<Arc<CountedConnection>>, Refusal> {
         let Some(meter) = &user.meter else { return Ok(None) };
         if let Some(known) = self.counted.iter().filter_map(Weak::upgrade).find(|counted| counted.is_of(meter)) {
             return Ok(Some(known));
@@ -54,7 +64,9 @@ impl Logins {
         let counted = Arc::new(access.count_connection(user, meter)?);
         self.counted.retain(|counted| counted.strong_count() > 0);
         self.counted.push(Arc::downgrade(&counted));
-        self.lasting.extend(user.grant.is_none().then(|| counted.clone()));
+        let has_proxy =
+            headers.contains_key(PINGS_HEADER) || PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
+        self.lasting.extend((user.grant.is_none() && !has_proxy).then(|| counted.clone()));
         Ok(Some(counted))
     }
 

@@ -65,6 +65,7 @@ use broky_host::worker::OwnerTicket;
 use broky_shard::{Outbox, Shard, ShardId};
 use tokio::sync::Notify;
 
+pub(crate) use self::logins::{PINGS_HEADER, PROXY_HEADERS};
 pub(crate) use self::peer::peers::FromWorker;
 pub(crate) use self::peer::shared::SharedLinks;
 pub(crate) use self::retries::OlderRetries;

@@ -313,7 +313,7 @@ pub struct SettleRequest {
     /// with NACK or DEAD_LETTER: for operators
     #[prost(string, tag = "6")]
     pub error: ::prost::alloc::string::String,
-    /// up to 1,024; they need neither a group nor receipts
+    /// up to 1,024 and 4 MiB; they need neither a group nor receipts
     #[prost(message, repeated, tag = "7")]
     pub replies: ::prost::alloc::vec::Vec<Reply>,
 }

@@ -1596,6 +1596,8 @@ pub enum SettleKind {
     Extend = 4,
     /// Deliver the message again after `delay_ms`, and do not count this delivery.
     Postpone = 5,
+    /// Deliver the message again at once. This delivery counts, but is no failure. `broky chaos` replaces acknowledgements with it.
+    Repeat = 6,
 }
 impl SettleKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1610,6 +1612,7 @@ impl SettleKind {
             Self::DeadLetter => "SETTLE_KIND_DEAD_LETTER",
             Self::Extend => "SETTLE_KIND_EXTEND",
             Self::Postpone => "SETTLE_KIND_POSTPONE",
+            Self::Repeat => "SETTLE_KIND_REPEAT",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1621,6 +1624,7 @@ impl SettleKind {
             "SETTLE_KIND_DEAD_LETTER" => Some(Self::DeadLetter),
             "SETTLE_KIND_EXTEND" => Some(Self::Extend),
             "SETTLE_KIND_POSTPONE" => Some(Self::Postpone),
+            "SETTLE_KIND_REPEAT" => Some(Self::Repeat),
             _ => None,
         }
     }

@@ -119,7 +119,7 @@ pub(super) fn fail(life: &mut Lifecycle<'_>, now: Timestamp, key: Key<Job>, nack
     let job = &life.jobs[key];
     let is_final = match nack {
         Nack::Now | Nack::After(_) => job.is_last_attempt(life.options.max_attempts),
-        Nack::Postpone(_) => false,
+        Nack::Postpone(_) | Nack::Repeat => false,
         Nack::DeadLetter => true,
     };
     if !error.is_empty() {

@@ -39,6 +39,8 @@ pub enum Nack {
     After(Duration),
     /// Like [`Nack::After`], but the message has not failed, and its delivery does not count.
     Postpone(Duration),
+    /// The group redelivers the message at once. Its delivery counts, but it has not failed.
+    Repeat,
     /// The message becomes a dead letter.
     DeadLetter,
 }
@@ -81,6 +83,7 @@ impl Jobs {
                 job.was_postponed = job.naming != Naming::None;
                 return Transition::Return { until: end_of(delay) };
             }
+            Nack::Repeat => return Transition::Fail { blame: Blame::None, until: None },
             Nack::DeadLetter => {
                 job.dead = Some(DeadReason::Rejected);
                 None

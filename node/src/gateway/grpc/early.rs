@@ -13,8 +13,6 @@ use super::body::ServerBody;
 use super::service::Answer;
 use super::status::respond;
 
-/// With this header, a proxy asks for frequent pings. Its short time-out for reads then ends only the calls of a frozen node.
-pub(super) const PINGS_HEADER: &str = "broky-pings";
 /// The longest silence of such a call.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(2);
 

@@ -23,14 +23,12 @@ use http::{HeaderMap, HeaderValue};
 use tokio::time::Sleep;
 
 use crate::ready::Readiness;
-use crate::worker::{CallEnd, Session};
+use crate::worker::{CallEnd, PROXY_HEADERS, Session};
 
 /// The longest time between two heartbeats.
 const PERIOD: Duration = Duration::from_millis(900);
 /// Fewer bytes in a period are only pings, or a trickle.
 const RECEIVING_BYTES_MIN: u64 = 1 << 10;
-/// A proxy adds one of these headers. It would end a subscription without heartbeats after its time-out for idle streams.
-const PROXY_HEADERS: [&str; 4] = ["forwarded", "via", "x-forwarded-for", "x-forwarded-proto"];
 
 /// The `Heartbeats` call of one connection, while it has one.
 #[derive(Default)]
@@ -81,6 +79,7 @@ impl Coverage {
         let Some(header) = headers.get(HEARTBEATS_HEADER).cloned() else {
             return Err(Refusal::new(ErrorCode::Malformed, format!("the call lacks the header {HEARTBEATS_HEADER}")));
         };
+        // A proxy would end a subscription without heartbeats after its time-out for idle streams.
         if self.0.borrow().strong_count() > 0 || PROXY_HEADERS.iter().any(|name| headers.contains_key(*name)) {
             let reason = "a connection has at most one call of Heartbeats, and none behind a proxy";
             return Err(Refusal::new(ErrorCode::LimitExceeded, reason));

@@ -9,14 +9,14 @@ use broky_net::http2::{Broken, KeepAlive, Server, Traffic, Window, respond};
 use super::connection::KEEP_ALIVE;
 use super::crowd::{Crowd, SUBSCRIBE};
 use super::deadline::Deadline;
-use super::early::{PINGS_HEADER, SILENCE_MAX};
+use super::early::SILENCE_MAX;
 use super::pubsub;
 use super::service::ClientService;
 use super::small::SmallFrames;
 use super::status::refuse;
 use crate::gateway::sniff::Replayed;
 use crate::threads::spawn;
-use crate::worker::StopWatch;
+use crate::worker::{PINGS_HEADER, StopWatch};
 
 /// How many bytes a client may send on all streams of a connection together before the node reads them. This is much
 /// more than one stream may send. So a stream that the node does not read leaves room for the other streams.

@@ -15,7 +15,7 @@ use super::ask::{responders, upgraded, value};
 use super::body::ServerBody;
 use super::consume::Consume;
 use super::copies::copies;
-use super::early::{PINGS_HEADER, with_early_headers};
+use super::early::with_early_headers;
 use super::heartbeats::Coverage;
 use super::pubsub;
 use super::push::{PushStream, push};
@@ -26,7 +26,7 @@ use super::subscribe::Subscribe;
 use super::topology::Topology;
 use crate::gateway::http::{self as api, WebPages};
 use crate::gateway::metered::Metered;
-use crate::worker::{Connection, Protocol, Session};
+use crate::worker::{Connection, PINGS_HEADER, Protocol, Session};
 
 /// Serves the calls of one connection.
 pub(super) struct ClientService {

@@ -11,6 +11,7 @@ use http::{HeaderValue, Method, Response, StatusCode, header};
 use http_body::{Body, Frame, SizeHint};
 
 use super::json::Json;
+use crate::chaos::TIMED_OUT;
 use crate::memory::account::Purpose;
 use crate::worker::Session;
 
@@ -85,6 +86,11 @@ impl Body for HttpBody {
             Self::Chunks(_) => SizeHint::default(),
         }
     }
+}
+
+/// The answer of a proxy that has waited in vain.
+pub(super) fn fault_of_chaos() -> Response<HttpBody> {
+    HttpBody::Whole(TIMED_OUT.into()).respond(StatusCode::GATEWAY_TIMEOUT, "text/plain")
 }
 
 /// Why a request has failed.

@@ -12,7 +12,7 @@ use http::request::Parts;
 use http::{Method, Response, StatusCode};
 use prost::Message as _;
 
-use super::answer::{Failure, HttpBody, JSON};
+use super::answer::{Failure, HttpBody, JSON, fault_of_chaos};
 use super::http1::HalfClosed;
 use super::json::Json;
 use super::member::{self, Taker};
@@ -111,6 +111,7 @@ pub(super) async fn serve(
         Verb::Enqueue | Verb::EnqueueMany => unreachable!("an enqueue was answered"),
     };
     let action = request.action();
+    let sequence = request.sequence;
     // A client that has closed its side may be gone, and would keep a job until the deadline.
     let half_closed = head.extensions.get::<HalfClosed>().cloned().filter(|_| request.wait_ms > 0);
     let response = tokio::select! {
@@ -118,6 +119,9 @@ pub(super) async fn serve(
         response = session.jobs_with_definition(request) => response?,
         Some(()) = async { half_closed?.0.wait_for(|it| *it).await.ok().map(drop) } => ConsumeResponse::default(),
     };
+    if session.loses_take(sequence, &response).await {
+        return Ok(fault_of_chaos());
+    }
     let bytes = response.jobs.iter().flat_map(|it| &it.jobs).map(decoded_bytes).sum();
     // A rejection would cost taken jobs an attempt.
     let held = match action == JobsAction::Take {
@@ -313,7 +317,7 @@ fn receipts(kind: SettleKind, mut query: Query, body: &[u8]) -> Result<Vec<Recei
         SettleKind::Nack => (true, true, "receipt, member, delay_ms and error"),
         SettleKind::Postpone => (true, false, "receipt, member and delay_ms"),
         SettleKind::DeadLetter => (false, true, "receipt, member and error"),
-        SettleKind::Ack | SettleKind::AckTo => (false, false, "receipt and member"),
+        SettleKind::Ack | SettleKind::AckTo | SettleKind::Repeat => (false, false, "receipt and member"),
         SettleKind::Extend => (false, false, "receipt, member and sequence"),
     };
     let delay_ms = if has_delay { query.number("delay_ms")?.unwrap_or(0) } else { 0 };

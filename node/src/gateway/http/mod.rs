@@ -38,7 +38,7 @@ use http_body::Body as _;
 use percent_encoding::percent_decode_str;
 
 pub(crate) use self::answer::HttpBody;
-use self::answer::{Failure, JSON};
+use self::answer::{Failure, JSON, fault_of_chaos};
 pub(super) use self::http1::{HTTP1_BYTES, serve};
 use self::jobs::Verb;
 pub use self::jobs::json_of_job;
@@ -47,7 +47,6 @@ pub use self::lines::{JsonMessage, message_of_json};
 pub(crate) use self::pages::WebPages;
 use self::query::Query;
 use self::read::RequestBody;
-use crate::chaos::TIMED_OUT;
 use crate::memory::account::Purpose;
 use crate::worker::{Connection, Session};
 
@@ -185,7 +184,6 @@ async fn call(
     serve_route(session, route, query, &head, body).await
 }
 
-/// A fault has the answer of a proxy that has waited in vain.
 async fn write_under_chaos(
     session: Session,
     route: Route,
@@ -195,7 +193,7 @@ async fn write_under_chaos(
 ) -> Result<Response<HttpBody>, Failure> {
     let write = serve_route(session.clone(), route, query, head, body);
     let served = session.write_under_chaos(write, |it| it.as_ref().is_ok_and(|it| it.status().is_success())).await;
-    served.unwrap_or_else(|| Ok(HttpBody::Whole(TIMED_OUT.into()).respond(StatusCode::GATEWAY_TIMEOUT, "text/plain")))
+    served.unwrap_or_else(|| Ok(fault_of_chaos()))
 }
 
 async fn serve_route(
@@ -268,7 +266,10 @@ impl Route {
 
     /// Whether the route stores messages or jobs.
     fn is_write(&self) -> bool {
-        matches!(self, Self::Push(_) | Self::PushLines | Self::Jobs(_, Verb::Enqueue | Verb::EnqueueMany))
+        matches!(
+            self,
+            Self::Push(_) | Self::PushLines | Self::Request(_) | Self::Jobs(_, Verb::Enqueue | Verb::EnqueueMany)
+        )
     }
 
     fn method(&self) -> Method {

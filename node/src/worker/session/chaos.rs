@@ -1,6 +1,7 @@
 //! The faults that [`Harness`] aims at calls.
 //!
-//! **Invariant:** a real failure could have the same effect, so a correct program passes.
+//! **Invariant:** a real failure could have the same effect, so a correct program passes. A repeat can follow the confirmation of
+//! its acknowledgement, as when the job had reached another worker before.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,7 +39,7 @@ impl Session {
         self.worker.clients.harness.as_ref()
     }
 
-    /// Serves a single push or enqueue. Returns `None` when the call must time out.
+    /// Serves a single push, enqueue or request. Returns `None` when the call must time out.
     pub(crate) async fn write_under_chaos<T>(
         &self,
         write: impl Future<Output = T>,
@@ -54,7 +55,14 @@ impl Session {
         (!is_lost).then_some(answer)
     }
 
-    /// Makes an admitted call on jobs. A lost acknowledgement returns its job at once, and uses no attempt.
+    /// Whether the answer to a take must be lost. Without a sequence, each such job would wait for its deadline.
+    pub(crate) async fn loses_take(&self, sequence: u64, response: &ConsumeResponse) -> bool {
+        let Some(harness) = self.harness() else { return false };
+        let has_jobs = response.jobs.iter().any(|it| it.jobs.iter().any(|job| !job.receipt.is_empty()));
+        sequence > 0 && has_jobs && harness.is_fault(CallEvent::Taken).await
+    }
+
+    /// Makes an admitted call on jobs. A lost acknowledgement returns its job at once, and is no failure.
     pub(super) async fn jobs_under_chaos(
         &self,
         harness: &Harness,
@@ -66,8 +74,8 @@ impl Session {
             && harness.is_fault(CallEvent::Ack).await
         {
             let mut changed = request.clone();
-            changed.receipts.get_mut(ack).into_iter().for_each(|receipt| receipt.set_kind(SettleKind::Postpone));
-            // Unlike a postponement, a late or repeated acknowledgement succeeds.
+            changed.receipts.get_mut(ack).into_iter().for_each(|receipt| receipt.set_kind(SettleKind::Repeat));
+            // Unlike a repeat, a late or repeated acknowledgement succeeds.
             let is_applied =
                 |it: &ConsumeResponse| it.jobs.iter().any(|it| it.results().nth(ack) == Some(ReceiptResult::Ok));
             response = Some(self.ask_group(First::Jobs(changed)).await?).filter(is_applied);
@@ -108,7 +116,7 @@ impl MemberChaos {
             && !self.is_ordered.load(Ordering::Relaxed)
             && self.harness.is_fault(CallEvent::Ack).await
         {
-            ack.set_kind(SettleKind::Postpone);
+            ack.set_kind(SettleKind::Repeat);
             // A library hides the repeat of a job that it has acknowledged. In reality, another worker would get that job.
             let unacked = vec![MessagePlace { vbucket: ack.vbucket, offset: ack.offset }];
             member.send(frame::encode(&ConsumeResponse { unacked, ..ConsumeResponse::default() })).await;

@@ -207,6 +207,7 @@ impl Coordinator {
             SettleKind::Nack if delay.is_zero() => Nack::Now,
             SettleKind::Nack => Nack::After(delay),
             SettleKind::Postpone => Nack::Postpone(delay),
+            SettleKind::Repeat => Nack::Repeat,
             SettleKind::DeadLetter => Nack::DeadLetter,
         };
         self.group.nack(now(), from, (vbucket, offset), nack, &settlement.error);

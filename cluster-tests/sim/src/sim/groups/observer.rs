@@ -124,6 +124,7 @@ impl Observer<'_> {
                 match kind {
                     SettleKind::AckTo => unreachable!("the client library settles each message on its own"),
                     SettleKind::Postpone => unreachable!("only the shop postpones"),
+                    SettleKind::Repeat => unreachable!("only broky chaos repeats"),
                     SettleKind::Ack if view.ack(has_effect, (vbucket, offset), group)? => {
                         facts.check_acked(number, from.epoch, (vbucket, offset))?;
                         // Between two calls, the client library acknowledges the expired messages that it skips.

@@ -238,7 +238,9 @@ impl World {
                 SettleKind::Ack => Decision::Ack,
                 SettleKind::DeadLetter => Decision::DeadLetter,
                 SettleKind::Postpone => Decision::Postpone(PATIENCE),
-                SettleKind::Nack | SettleKind::AckTo | SettleKind::Extend => Decision::Nack(Duration::ZERO),
+                SettleKind::Nack | SettleKind::AckTo | SettleKind::Extend | SettleKind::Repeat => {
+                    Decision::Nack(Duration::ZERO)
+                }
             };
             member.settle(delivered.delivery, decision, instant);
             if kind == SettleKind::Ack {

@@ -15,7 +15,7 @@ use broky_proto::v1::{
 use prost::Message as _;
 
 use super::member::{check_takers, nack_of};
-use super::notices::Notices;
+use super::notices::{Notices, sequence_of};
 use super::orders::{Cancellations, RECALL_WAIT};
 use super::trail::Trail;
 use crate::coordinator::driver::{Action, CallId, Context, Step, Ticket};
@@ -110,7 +110,7 @@ impl JobCalls {
                 let results =
                     receipts.iter().map(|(lease, it)| settle(cx, group, settler, *lease, it).into()).collect();
                 group.renew_answer(now, id, caller.sequence);
-                self.notices.confirm_before(group, id, sequence_of(group, id));
+                self.notices.handle_settlement(group);
                 if leaves && id != ANONYMOUS {
                     self.end_polls(cx, group, id);
                     group.dismiss(id);
@@ -166,7 +166,7 @@ impl JobCalls {
         let sequence = if member == ANONYMOUS { 0 } else { caller.sequence };
         let poll = Poll { id: PollId(call.0.serial), member, sequence, max };
         if sequence > 0 {
-            let latest = sequence_of(group, member);
+            let latest = sequence_of(group, member).unwrap_or(0);
             if sequence < latest {
                 let reason =
                     format!("this member has used the sequence {latest}; each process needs an identity of its own");
@@ -415,11 +415,6 @@ impl Uncommitted {
 
 fn call_of(cx: &Context<'_>, poll: Poll) -> CallId {
     CallId(Ticket { serial: poll.id.0, ..cx.site.last_id })
-}
-
-/// The lowest sequence that a taker's poll may have.
-fn sequence_of(group: &Group, id: MemberId) -> u64 {
-    group.membership().find(id).map_or(0, |key| group.membership()[key].sequence())
 }
 
 fn finish(cx: &mut Context<'_>, call: CallId, response: JobsResponse) {

@@ -215,6 +215,7 @@ pub(crate) fn nack_of(kind: SettleKind, delay_ms: u32) -> Option<Nack> {
         SettleKind::Nack if delay_ms == 0 => Some(Nack::Now),
         SettleKind::Nack => Some(Nack::After(delay())),
         SettleKind::Postpone => Some(Nack::Postpone(delay())),
+        SettleKind::Repeat => Some(Nack::Repeat),
         SettleKind::DeadLetter => Some(Nack::DeadLetter),
     }
 }

@@ -7,17 +7,19 @@ use broky_proto::pubsub_v1::settle_request::Outcome;
 use broky_proto::pubsub_v1::{Job, Jobs, SettleRequest, SettleResponse, TakeRequest};
 use broky_proto::v1::{self, ErrorCode, JobsAction, JobsRequest, ReceiptResult, SettleKind};
 use bytes::Bytes;
+use tonic::Status;
 
 use super::message::{self, add_gap};
 use super::requests::reply;
+use super::{fault_of_chaos, status_of};
 use crate::gateway::taker::{WAIT_MS_DEFAULT, id_of, milliseconds, name_of, receipts_of};
 use crate::worker::Session;
 
 /// Waits for three quarters of the call's `timeout`, so that the answer arrives in time.
-pub(super) async fn take(session: &Session, request: TakeRequest, timeout: Option<Duration>) -> Result<Jobs, Refusal> {
+pub(super) async fn take(session: &Session, request: TakeRequest, timeout: Option<Duration>) -> Result<Jobs, Status> {
     let TakeRequest { group, patterns, options, member, sequence, max, create_queue } = request;
     if sequence > 0 && member.is_empty() {
-        return Err(Refusal::new(ErrorCode::Malformed, "a sequence needs a member"));
+        return Err(status_of(&Refusal::new(ErrorCode::Malformed, "a sequence needs a member")));
     }
     let wait_ms = timeout.and_then(|timeout| u32::try_from(timeout.as_millis() * 3 / 4).ok());
     let request = JobsRequest {
@@ -34,7 +36,10 @@ pub(super) async fn take(session: &Session, request: TakeRequest, timeout: Optio
         is_queue: create_queue,
         ..JobsRequest::default()
     };
-    let response = session.jobs_with_definition(request).await?;
+    let response = session.jobs_with_definition(request).await.map_err(|refusal| status_of(&refusal))?;
+    if session.loses_take(sequence, &response).await {
+        return Err(fault_of_chaos(timeout));
+    }
     let deadline_ms = response.definition.map_or(0, |definition| milliseconds(&definition, "ack_deadline_ms"));
     let taken = response.jobs.unwrap_or_default();
     let job = |it: v1::Job| Job {

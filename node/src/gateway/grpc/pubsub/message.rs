@@ -1,9 +1,12 @@
 //! Converts the messages and gaps of `broky.v1` to those of `PubSub`.
 
-use broky_proto::limits::COUNTED_GAP_MAX;
+use std::borrow::Cow;
+
+use broky_proto::limits::{COUNTED_GAP_MAX, DELIVERY_BYTES_MAX};
 use broky_proto::pubsub_v1::{Gap, Message};
 use broky_proto::v1;
 use broky_proto::wire::{Fields, delimited_fields};
+use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
 /// The numbers of `Batch.messages`, and of `headers` in a stored message.
@@ -11,9 +14,10 @@ const MESSAGES_FIELD: u32 = 1;
 const STORED_HEADERS_FIELD: u32 = 6;
 
 pub(super) fn of(message: v1::Message) -> Message {
+    let text = |key| text_of(key, || message.encoded_len()).into_owned();
     Message {
-        key: String::from_utf8_lossy(&message.key).into_owned(),
-        key_partition: String::from_utf8_lossy(&message.key_partition).into_owned(),
+        key: text(&message.key),
+        key_partition: text(&message.key_partition),
         payload: message.payload,
         headers: message.headers,
         retain: message.retain,
@@ -24,7 +28,7 @@ pub(super) fn of(message: v1::Message) -> Message {
 
 /// Appends a stored message to an encoded `Batch`, as [`of`] would convert it. Copies the payload once, and decodes no header.
 pub(super) fn append(stored: &[u8], fields: &Fields, batch: &mut Vec<u8>) {
-    let [key, partition] = [fields.key, fields.key_partition].map(|it| String::from_utf8_lossy(it.of(stored)));
+    let [key, partition] = [fields.key, fields.key_partition].map(|it| text_of(it.of(stored), || stored.len()));
     let id = id_of(fields.vbucket, fields.offset);
     let texts = [(1, key.as_bytes()), (2, fields.payload.of(stored)), (4, partition.as_bytes()), (7, id.as_bytes())];
     let numbers = [(6, u64::from(fields.retain)), (8, (fields.ts_broker / 1_000_000).cast_unsigned())];
@@ -47,6 +51,16 @@ pub(super) fn append(stored: &[u8], fields: &Fields, batch: &mut Vec<u8>) {
     numbers.for_each(|(field, number)| prost::encoding::uint64::encode(field, &number, batch));
 }
 
+/// U+FFFD has three bytes, so it could lift a large message above the 4 MiB that a stock client accepts.
+fn text_of(key: &[u8], message_bytes: impl FnOnce() -> usize) -> Cow<'_, str> {
+    match String::from_utf8_lossy(key) {
+        Cow::Owned(text) if message_bytes() > DELIVERY_BYTES_MAX => {
+            text.replace(char::REPLACEMENT_CHARACTER, "?").into()
+        }
+        text => text,
+    }
+}
+
 /// As in the jobs of HTTP.
 fn id_of(vbucket: u32, offset: u64) -> String {
     format!("{vbucket}:{offset}")
@@ -67,7 +81,6 @@ pub(super) fn add_gap(gaps: &mut Vec<Gap>, gap: &v1::Gap, missed: u64) {
 mod tests {
     use broky_proto::pubsub_v1::Batch;
     use bytes::Bytes;
-    use prost::Message as _;
 
     use super::*;
 
@@ -85,7 +98,9 @@ mod tests {
             offset: u64::MAX,
             ..v1::Message::default()
         };
-        let messages = [full, v1::Message::default()];
+        let large = v1::Message { payload: vec![7; 3 << 20].into(), ..full.clone() };
+        assert_eq!([&full, &large].map(|it| of(it.clone()).key), ["not \u{fffd} text", "not ? text"]);
+        let messages = [full, large, v1::Message::default()];
         let mut batch = Vec::new();
         for stored in messages.iter().map(v1::Message::encode_to_vec) {
             append(&stored, &Fields::scan(&stored).unwrap(), &mut batch);

@@ -55,9 +55,8 @@ pub(super) const SUBSCRIBE: &str = "/broky.pubsub.v1.PubSub/Subscribe";
 /// The kind of a call, and the lists of its request.
 #[derive(Clone, Copy)]
 pub(super) enum Method {
-    /// A call that stores messages or jobs, and has a retry key.
+    /// A call that stores messages or jobs.
     Write(Shape),
-    Request,
     Ask(Shape),
     Subscribe,
 }
@@ -74,10 +73,9 @@ type Answer<T> = Result<tonic::Response<T>, Status>;
 impl Method {
     pub(super) fn of(path: &str) -> Option<Self> {
         Some(match path.strip_prefix("/broky.pubsub.v1.PubSub/")? {
-            "Push" | "Enqueue" => Self::Write(Shape::PUBSUB_PUSH),
+            "Push" | "Enqueue" | "Request" => Self::Write(Shape::PUBSUB_PUSH),
             "PushBatch" => Self::Write(Shape::PUBSUB_BATCH),
             "Cancel" => Self::Write(Shape::PUBSUB_GET),
-            "Request" => Self::Request,
             "Get" => Self::Ask(Shape::PUBSUB_GET),
             "Take" => Self::Ask(Shape::PUBSUB_TAKE),
             "Settle" => Self::Ask(Shape::PUBSUB_SETTLE),
@@ -98,7 +96,6 @@ impl Method {
                 Box::pin(write_under_chaos(&session, request, shape)).await
             }
             (Ok(session), Self::Write(shape)) => serve_push(&session, request, shape).await,
-            (Ok(session), Self::Request) => serve_push(&session, request, Shape::PUBSUB_PUSH).await,
             (Ok(session), Self::Ask(shape)) => serve_ask(session, request, shape).await,
             (Ok(session), Self::Subscribe) => serve_subscribe(session, request, small).await,
             (Err(refusal), _) => Err(refusal),
@@ -120,18 +117,22 @@ async fn serve_push(
     call.serve(session, request, shape).await
 }
 
-/// A fault ends the call as its deadline would. gRPC repeats `UNAVAILABLE` by itself, so the program would never see that.
 async fn write_under_chaos(
     session: &Session,
     request: Request<Received>,
     shape: Shape,
 ) -> Result<Response<StandardBody>, Refusal> {
-    let code = if timeout_of(&request).is_some() { Code::DeadlineExceeded } else { Code::Unavailable };
+    let timeout = timeout_of(&request);
     let is_stored = |served: &Result<Response<StandardBody>, Refusal>| {
         served.as_ref().is_ok_and(|response| !response.headers().contains_key("grpc-status"))
     };
     let served = session.write_under_chaos(serve_push(session, request, shape), is_stored).await;
-    served.unwrap_or_else(|| Ok(Status::new(code, TIMED_OUT).into_http()))
+    served.unwrap_or_else(|| Ok(fault_of_chaos(timeout).into_http()))
+}
+
+/// A fault ends the call as its deadline would. gRPC repeats `UNAVAILABLE` by itself, so the program would never see that.
+fn fault_of_chaos(timeout: Option<Duration>) -> Status {
+    Status::new(if timeout.is_some() { Code::DeadlineExceeded } else { Code::Unavailable }, TIMED_OUT)
 }
 
 async fn serve_ask(
@@ -247,8 +248,7 @@ impl PubSub for Call {
 
     async fn take(&self, request: tonic::Request<TakeRequest>) -> Answer<Jobs> {
         let Self::Ask { session, timeout } = self else { wrong_kind() };
-        let jobs = jobs::take(session, request.into_inner(), *timeout).await;
-        jobs.map(tonic::Response::new).map_err(|refusal| status_of(&refusal))
+        jobs::take(session, request.into_inner(), *timeout).await.map(tonic::Response::new)
     }
 
     async fn settle(&self, request: tonic::Request<SettleRequest>) -> Answer<SettleResponse> {
