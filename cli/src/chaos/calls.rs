@@ -1,7 +1,7 @@
 //! Aims faults at the calls of the user's command. The nodes report the calls, and wait for the decision.
 //!
-//! A fault at a random second rarely meets a slow program at the wrong moment. So each kind becomes due about once a second, and
-//! then hits one of the next calls. It lets one to four calls pass first. Otherwise it would always hit the first call of a
+//! A fault at a random second rarely meets a slow program at the wrong moment. So each kind becomes due about once a second at
+//! first, and then hits one of the next calls. It lets one to four calls pass first. Otherwise it would always hit the first call of a
 //! series, and could hit each retry.
 
 use std::collections::BTreeMap;
@@ -17,6 +17,8 @@ use crate::verify::{Timeline, lock};
 
 /// The time between two hits of one kind lasts between once and twice this time.
 const REST_MS: u32 = 750;
+/// After each so many hits, that time grows by its first length, up to this factor. So a long run is not slowed down much.
+const SLOWDOWN: u64 = 8;
 const PASSES_MAX: u32 = 4;
 /// The events that each kind can hit. Each has its own turns, so that a busy worker does not take the faults of a slow producer.
 const TARGETS: [(CallEvent, Kind); 4] = [
@@ -202,7 +204,8 @@ impl State {
         let hits = self.summary.hits.entry(kind).or_default();
         *hits += 1;
         let rest_ms = REST_MS + self.plan.draw(format_args!("rest {kind} {hits}")) % REST_MS;
-        *aim = Aim { kind, due: now + Duration::from_millis(rest_ms.into()), passes: passes(&self.plan, kind, *hits) };
+        let rest = Duration::from_millis(u64::from(rest_ms) * SLOWDOWN.min(1 + *hits / SLOWDOWN));
+        *aim = Aim { kind, due: now + rest, passes: passes(&self.plan, kind, *hits) };
         Some((kind, *hits))
     }
 }

@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -52,9 +53,12 @@ def push(event: str, order: int) -> None:
 
 def sell(until: float) -> None:
     order = len(lines_of("sold"))
+    background = ThreadPoolExecutor(1)
     while time.time() < until:
-        creation = threading.Thread(target=push, args=("created", order)) if MISTAKE == "no-wait" else None
-        creation.start() if creation else push("created", order)
+        creation = background.submit(push, "created", order)
+        # The first push also connects, which could take long without any fault.
+        if MISTAKE != "no-wait" or order == 0:
+            creation.result()
         time.sleep(0.1)
         push("paid", order)
         append("sold", order)
