@@ -149,8 +149,9 @@ async fn supervise(args: &ChaosArgs, plan: &Plan) -> anyhow::Result<Report> {
 /// Ends broky's own load, and then looks for the traces of the command.
 async fn examine(load: &mut Load, nodes: &Nodes) -> (Verdict, Option<Traces>) {
     let verdict = load.finish().await;
+    // The last fault may have left a node down.
     for node in nodes.iter() {
-        if watch::is_ready(&node.admin).await {
+        if watch::fetch(&node.admin).await.is_ok() {
             return (verdict, Traces::read(load.client(), &node.admin).await);
         }
     }

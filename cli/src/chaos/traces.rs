@@ -11,7 +11,7 @@ use broky_shell::say;
 use serde::Serialize;
 
 /// A report is not worth a long wait.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// The report shows so many bytes of a payload.
 const SHOWN_BYTES: usize = 60;
 

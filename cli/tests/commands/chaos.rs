@@ -149,7 +149,7 @@ fn worker_of_a_library_meets_a_repeat_and_its_leftovers_are_reported() {
 fn crash_spares_the_last_check_of_a_command() {
     let _turn = take_turn();
     let folder = folder("calm");
-    let script = r#"[ -e pushed ] || { echo chair | "$0" push orders && touch pushed; }; read -r _"#;
+    let script = r#"[ -e pushed ] || { echo chair | "$0" push orders && touch pushed; }; "$0" sub orders & read -r _"#;
     let chaos = Process::start(chaos("--faults crash --hold 100ms", script).current_dir(&folder));
     chaos.until_said("the faults pause for up to 10.0 s");
     chaos.finish(b"\n").with_code(0);
