@@ -82,11 +82,11 @@ const ADMIN_ROUTES: [(&str, &str, Need); 30] = [
     ("POST", "/generations/{name}/keep", Admin),
 ];
 
-/// Commands that end by themselves. `NEW` stands for a new file.
+/// Commands that end by themselves. `NEW` stands for a new file, and `TIME` for a time-out.
 const COMMANDS: [(&str, Need); 21] = [
     ("push orders", Work),
     ("sub orders --until-end", Read),
-    ("request orders 1 --timeout 1", Work),
+    ("request orders 1 --timeout TIME", Work),
     ("enqueue billing 1", Work),
     ("work billing --idle 100ms -- true", Work),
     ("jobs billing", Work),
@@ -402,6 +402,13 @@ async fn attempt_method(caller: Caller, method: &str) -> (Need, Verdict) {
             (Read, encode(&pubsub::SubscribeRequest { patterns: vec!["orders".into()], ..Default::default() }))
         }
         "PubSub/Get" => (Read, encode(&pubsub::GetRequest { key: "orders".into(), ..Default::default() })),
+        "PubSub/Enqueue" => (Work, encode(&pubsub::EnqueueRequest { group: "billing".into(), ..Default::default() })),
+        "PubSub/Cancel" => {
+            let admin = "authorization: Bearer ops\r\n";
+            call(caller.client_port, "POST /v1/groups/billing/enqueue?name=n", admin, "").await;
+            (Work, encode(&pubsub::CancelRequest { group: "billing".into(), name: "n".into(), ..Default::default() }))
+        }
+        "PubSub/Request" => (Work, encode(&pubsub::RequestMessage { key: "orders".into(), ..Default::default() })),
         "PubSub/Take" => (Work, encode(&pubsub::TakeRequest { group: "billing".into(), ..Default::default() })),
         "PubSub/Settle" => (
             Work,
@@ -417,7 +424,7 @@ async fn attempt_method(caller: Caller, method: &str) -> (Need, Verdict) {
     if let Some(token) = caller.token {
         request = request.header("authorization", format!("Bearer {token}"));
     }
-    if name == "PubSub/Take" {
+    if ["PubSub/Take", "PubSub/Request"].contains(&name) {
         request = request.header("grpc-timeout", "2S");
     }
     let mut connection = Connection::open(caller.client_port).await;
@@ -473,7 +480,9 @@ fn commands() -> Vec<(&'static str, Need, bool)> {
 
 fn start_command(folder: &Folder, node: &ServedNode, caller: Caller, line: &str, need: Need) -> Process {
     let port = free_address().unwrap().port().to_string();
-    let line = line.replace("NEW", &port).replace("PORT", &port);
+    // Nobody answers an allowed request. A refusal must not lose a race with the time-out.
+    let time = if caller.expects(need) == Allowed { "1" } else { "60" };
+    let line = line.replace("NEW", &port).replace("PORT", &port).replace("TIME", time);
     let mut command = command(&Vec::from_iter(line.split(' ')));
     command.current_dir(folder.path());
     command.env("BROKY_TLS_CA", folder.file("ca.pem")).envs(caller.token.map(|token| ("BROKY_TOKEN", token)));

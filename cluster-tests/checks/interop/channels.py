@@ -55,7 +55,7 @@ def check_expired_deadlines(binary: str) -> str:
         node = cluster.nodes[0]
         push = channel.unary_unary(PUSH)
         batches = channel.unary_stream(SUBSCRIBE)(NARROW, timeout=120)
-        batches.initial_metadata()
+        next(batches)  # the subscription is active
         node.send_signal(signal.SIGSTOP)
         threads = Path(f"/proc/{node.process.pid}/task")
         wait_for("the node is frozen", lambda: all(") T " in it.read_text() for it in threads.glob("*/stat")))

@@ -124,7 +124,8 @@ def check(binary: str) -> str:
         pushed = count_pushed(everyone)
         for clients in everyone:
             clients.group.wait_for_all(pushed)
-        assert "no live upstreams" not in (proxy.folder / "error.log").read_text(), "nginx has taken all nodes out of service"
+        outage = re.search(r'.*no live upstreams.*"grpc://all".*', (proxy.folder / "error.log").read_text())
+        assert not outage, f"nginx has taken all nodes out of service: {outage[0]}"
         return f"{len(everyone)} subscribers and {len(everyone)} workers got all {pushed.total()} messages"
 
 
